@@ -113,6 +113,7 @@ func (s *Service) wantUploads(t *metadata.Topic) {
 	before := u.wanted[t.UID]
 	delete(u.wanted, t.UID)
 	var jobs []job
+	wanted := map[storage.SegmentID]bool{}
 	if !s.topics.Paused() && slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool { return len(r.Closed) > 0 }) {
 		for _, a := range s.topics.Plan(t, true).Actions {
 			if a.Kind != tiering.Upload {
@@ -120,6 +121,7 @@ func (s *Service) wantUploads(t *metadata.Topic) {
 			}
 			if seg := t.Segment(a.Segment); slices.Contains(seg.Replicas, s.topics.Self) {
 				jobs = append(jobs, job{t, seg})
+				wanted[seg.ID] = true
 				if u.since[seg.ID].IsZero() {
 					u.since[seg.ID] = time.Now()
 				}
@@ -132,7 +134,7 @@ func (s *Service) wantUploads(t *metadata.Topic) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	for _, old := range before {
-		if !slices.ContainsFunc(jobs, func(j job) bool { return j.seg.ID == old.seg.ID }) {
+		if !wanted[old.seg.ID] {
 			u.forget(old.seg.ID)
 		}
 	}
