@@ -143,7 +143,7 @@ func (b *Broker) haveQuorum(ctx context.Context) map[uint32]bool {
 	out := map[uint32]bool{}
 	for _, v := range b.cp.Vnodes() {
 		group.Go(func() {
-			if _, err := b.cp.ReadTopics(ctx, v); err == nil {
+			if _, err := b.cp.ReadVnode(ctx, v); err == nil {
 				mu.Lock()
 				defer mu.Unlock()
 				out[v] = true
@@ -347,23 +347,21 @@ func held(id storage.BrokerID, topics []*metadata.Topic) (open, closed int) {
 func (b *Broker) leaves(ctx context.Context, id storage.BrokerID) bool {
 	ctx, cancel := context.WithTimeout(ctx, askAllPatience)
 	defer cancel()
-	err := nothingOn(ctx, id, b.cp.Vnodes(), b.cp.ReadTopics)
+	err := nothingOn(ctx, id, b.cp.ReadAll)
 	if err != nil {
 		b.log.DebugContext(ctx, "decommissioned broker not removed yet", "broker", id.String(), "because", err)
 	}
 	return err == nil
 }
 
-// nothingOn says what stands against the removal of a broker: a vnode that cannot be read, or something on it. read is a linearizable one.
-func nothingOn(ctx context.Context, id storage.BrokerID, vnodes []uint32, read func(context.Context, uint32) ([]*metadata.Topic, error)) error {
-	for _, v := range vnodes {
-		topics, err := read(ctx, v)
-		if err != nil {
-			return err
-		}
-		if open, closed := held(id, topics); open+closed > 0 {
-			return fmt.Errorf("%d open segments and %d copies are there: %w", open, closed, storage.ErrConflict)
-		}
+// nothingOn says what prevents the removal of a broker: metadata that cannot be read, or a replica on the broker.
+func nothingOn(ctx context.Context, id storage.BrokerID, readAll func(context.Context) (*metadata.Catalog, error)) error {
+	all, err := readAll(ctx)
+	if err != nil {
+		return err
+	}
+	if open, closed := held(id, slices.Collect(all.Topics())); open+closed > 0 {
+		return fmt.Errorf("%d open segments and %d copies are there: %w", open, closed, storage.ErrConflict)
 	}
 	return nil
 }

@@ -13,6 +13,7 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/voters"
 	"github.com/malachilog/malachi/services/founding"
 	"github.com/malachilog/malachi/services/membership"
@@ -138,6 +139,7 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 		Logger: b.log, Addresses: b.members, Absent: b.absent, Attributes: b.cfg.Attributes,
 		Alive: func(id storage.BrokerID) bool { return b.absent(id) == 0 }, Probe: b.askReplica, Ask: b.askNumbers,
 		ChooseVoters: b.chooseVoters, Raised: b.noteLevel,
+		FenceTopic: func(ctx context.Context, t *metadata.Topic) error { return b.coord.FenceTopic(ctx, t) },
 	}
 	if b.net.mutual() {
 		deps.TLS = b.net.source

@@ -12,14 +12,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// topicOn is a topic with one open segment on the given brokers.
-func topicOn(t *testing.T, on ...storage.BrokerID) *metadata.Topic {
-	t.Helper()
-	return topicAfter(t, on)
-}
-
-// topicAfter is that topic after more commands.
-func topicAfter(t *testing.T, on []storage.BrokerID, more ...metadata.Command) *metadata.Topic {
+// viewAfter holds topic "t" with one open segment on the given brokers, after more commands.
+func viewAfter(t *testing.T, on []storage.BrokerID, more ...metadata.Command) *metadata.View {
 	t.Helper()
 	m := metadata.New(storage.CurrentLevel)
 	uid := storage.TopicUID{1}
@@ -38,8 +32,7 @@ func topicAfter(t *testing.T, on []storage.BrokerID, more ...metadata.Command) *
 			t.Fatalf("%T: %+v, %v", c, r, err)
 		}
 	}
-	topic, _ := m.View().Topic("t")
-	return topic
+	return m.View()
 }
 
 // TestBrokerIsRemovedOnlyByWhatIsRead: a decommissioning broker leaves, for ever, only if every metadata group was read anew and nothing names it. A group that
@@ -47,28 +40,17 @@ func topicAfter(t *testing.T, on []storage.BrokerID, more ...metadata.Command) *
 func TestBrokerIsRemovedOnlyByWhatIsRead(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-R1")
 	const leaver = 0xc
-	full, free := topicOn(t, 0xa, 0xb, leaver), topicOn(t, 0xa, 0xb, 0xd)
-	read := func(v uint32) func(context.Context, uint32) ([]*metadata.Topic, error) {
-		return func(_ context.Context, asked uint32) ([]*metadata.Topic, error) {
-			switch {
-			case asked != 1:
-				return []*metadata.Topic{free}, nil
-			case v == 0:
-				return nil, storage.ErrUnavailable
-			case v == 1:
-				return []*metadata.Topic{free, full}, nil
-			}
-			return nil, nil
-		}
+	full, free := viewAfter(t, []storage.BrokerID{0xa, 0xb, leaver}), viewAfter(t, []storage.BrokerID{0xa, 0xb, 0xd})
+	read := func(views ...*metadata.View) func(context.Context) (*metadata.Catalog, error) {
+		return func(context.Context) (*metadata.Catalog, error) { return metadata.NewCatalog(views...) }
 	}
-	vnodes := []uint32{0, 1, 2}
-	if err := nothingOn(t.Context(), leaver, vnodes, read(0)); !errors.Is(err, storage.ErrUnavailable) {
+	if err := nothingOn(t.Context(), leaver, read()); !errors.Is(err, storage.ErrUnavailable) {
 		t.Errorf("a group cannot be read: %v", err)
 	}
-	if err := nothingOn(t.Context(), leaver, vnodes, read(1)); !errors.Is(err, storage.ErrConflict) {
+	if err := nothingOn(t.Context(), leaver, read(full)); !errors.Is(err, storage.ErrConflict) {
 		t.Errorf("an open segment is there: %v", err)
 	}
-	if err := nothingOn(t.Context(), leaver, vnodes, read(2)); err != nil {
+	if err := nothingOn(t.Context(), leaver, read(free)); err != nil {
 		t.Errorf("nothing is there: %v", err)
 	}
 }
@@ -77,10 +59,10 @@ func TestBrokerIsRemovedOnlyByWhatIsRead(t *testing.T) {
 func TestCopiesWithoutAnotherPlaceAreCounted(t *testing.T) {
 	const leaver = 0xc
 	uid := storage.TopicUID{1}
-	topic := topicAfter(t, []storage.BrokerID{0xa, 0xb, leaver}, &metadata.SealSegment{
+	topic := viewAfter(t, []storage.BrokerID{0xa, 0xb, leaver}, &metadata.SealSegment{
 		TopicName: "t", Topic: uid, Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, Nonce: metadata.Nonce{3}, End: 10, DataBytes: 1000, Digest: 7,
 		Votes: []storage.BrokerID{0xa, 0xb}, Time: 2, Reason: metadata.SealSize,
-	})
+	}).TopicByUID(uid)
 	brokers := []placement.Broker{{ID: 0xa}, {ID: 0xb}, {ID: leaver, Draining: true}}
 	for _, c := range []struct {
 		what   string

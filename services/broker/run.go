@@ -198,7 +198,7 @@ func (b *Broker) faults() string {
 		out = strings.TrimPrefix(out+"\n"+err.Error(), "\n")
 	}
 	if st := b.cp.Status(); st.Unled > 0 {
-		out = strings.TrimPrefix(fmt.Sprintf("%s\n%d of %d metadata groups have no leader: their topics can't be used, see `malachi cluster status`", out, st.Unled, len(st.Vnodes)), "\n")
+		out = strings.TrimPrefix(fmt.Sprintf("%s\n%d of %d metadata groups have no leader that this broker can reach: their topics can't be used here, see `malachi cluster status`", out, st.Unled, len(st.Vnodes)), "\n")
 	}
 	return out
 }
@@ -232,7 +232,7 @@ func (b *Broker) Ready() error {
 	case b.gossipFault() != "" && b.presence.Blind():
 		return errors.New(b.gossipFault())
 	case !st.Ready:
-		return errors.New("no metadata group has a leader")
+		return errors.New("no metadata group has a leader that this broker can reach")
 	case b.store.Failed() != nil:
 		return errors.New("storage has failed")
 	case !b.coord.Settled():

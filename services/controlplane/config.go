@@ -162,6 +162,9 @@ type Deps struct {
 	// ChooseVoters picks n of the candidates, those that vote already included, for a Raft group. It must be deterministic.
 	// Default: rendezvous hashing, spread over the attribute "zone".
 	ChooseVoters func(group uint64, candidates []voters.Candidate, n int) []storage.BrokerID
+	// FenceTopic returns nil once no open segment of a deleted topic can commit
+	// an append. It is called before the name is reused. Nil: no broker serves.
+	FenceTopic func(context.Context, *metadata.Topic) error
 	// Attributes of this broker, recorded at Register: "zone" -> "a".
 	Attributes map[string]string
 	// TLS secures the Raft port, each connection with the certificates of its time. Nil: plaintext.

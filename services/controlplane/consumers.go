@@ -43,22 +43,14 @@ func (c *ControlPlane) ChangeGroup(ctx context.Context, change metadata.GroupCha
 
 // Group reads a consumer group and its topic with a linearizable read. The group is nil if there is none. Errors as Topic.
 func (c *ControlPlane) Group(ctx context.Context, topic, name string) (*metadata.Topic, *group.Group, error) {
-	r, err := c.owner(topic)
+	if err := c.CheckContact(topic); err != nil {
+		return nil, nil, err // so that members move to another broker without a timeout
+	}
+	v, t, err := c.readTopic(ctx, topic)
 	if err != nil {
 		return nil, nil, err
 	}
-	v, err := c.readVnode(ctx, r)
-	if err != nil {
-		return nil, nil, err
-	}
-	t, outcome := v.Topic(topic)
-	switch outcome {
-	case metadata.OutcomeOK:
-		return t, v.Group(metadata.GroupID{Topic: t.UID, Name: name}), nil
-	case metadata.OutcomeStaleRoute:
-		return nil, nil, fmt.Errorf("vnode %d does not own it: %w", r.vnode, storage.ErrStaleRoute)
-	}
-	return nil, nil, fmt.Errorf("topic %.250q: %w", topic, storage.ErrTopicNotFound)
+	return t, v.Group(metadata.GroupID{Topic: t.UID, Name: name}), nil
 }
 
 // CachedGroup finds a group in what this broker has applied, or nil.
@@ -80,17 +72,9 @@ type NamedGroup struct {
 
 // GroupsOf lists up to limit groups of a topic by name, those after a name that have a prefix, with a linearizable read. Errors as Topic.
 func (c *ControlPlane) GroupsOf(ctx context.Context, topic, prefix, after string, limit int) (groups []NamedGroup, more bool, err error) {
-	r, err := c.owner(topic)
+	v, t, err := c.readTopic(ctx, topic)
 	if err != nil {
 		return nil, false, err
-	}
-	v, err := c.readVnode(ctx, r)
-	if err != nil {
-		return nil, false, err
-	}
-	t, outcome := v.Topic(topic)
-	if outcome != metadata.OutcomeOK {
-		return nil, false, fmt.Errorf("topic %.250q: %w", topic, storage.ErrTopicNotFound)
 	}
 	v.GroupsOf(t.UID, prefix, after, func(name string, g *group.Group) bool {
 		if more = len(groups) == limit; !more {

@@ -415,6 +415,10 @@ func (c *ControlPlane) Run(ctx context.Context) error {
 		return nil
 	})
 	g.Go(func() error {
+		c.monitorContact(ctx)
+		return nil
+	})
+	g.Go(func() error {
 		c.host.Room.Run(ctx)
 		return nil
 	})
@@ -541,7 +545,7 @@ type Status struct {
 	RaftAddress string
 	Boot        storage.Boot // registered; 0 before
 	Vnodes      []VnodeStatus
-	// Unled counts the vnodes that have no leader, or have never had a state: their topics can't be used.
+	// Unled counts the vnodes that have no leader that this broker reaches, or have never had a state.
 	Unled int
 	// Ready: registered, nothing has stopped, and some vnode serves.
 	Ready bool
@@ -569,7 +573,7 @@ func (c *ControlPlane) Status() Status {
 		Boot: storage.Boot(c.boot.Load()), Err: c.failed(), Full: c.host.Room.Short()}
 	for _, r := range c.routes.Load().vnodes {
 		leader := r.leader.Load()
-		v := VnodeStatus{Vnode: r.vnode, Local: r.started.Load(), Leader: c.own(leader), HasLeader: leader != 0,
+		v := VnodeStatus{Vnode: r.vnode, Local: r.started.Load(), Leader: c.own(leader), HasLeader: leader != 0 && !r.stale.Load(),
 			Applied: r.applied.Load()}
 		view := r.view.Load()
 		v.Topics, v.Deleting = view.Len()

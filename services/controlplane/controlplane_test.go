@@ -514,8 +514,8 @@ func TestWatchAndAwait(t *testing.T) {
 	if err := <-done; err != nil || version != 4 {
 		t.Fatalf("awaited version %d, %v", version, err)
 	}
-	if _, err := c.Await(ctx, storage.TopicUID{0xdd}, func(*metadata.Topic) bool { return true }); !errors.Is(err, storage.ErrTopicNotFound) {
-		t.Fatalf("await nothing: %v", err)
+	if _, err := c.Await(ctx, orders.UID, func(*metadata.Topic) bool { return false }); !errors.Is(err, storage.ErrTopicNotFound) {
+		t.Fatalf("await a deleted topic: %v", err)
 	}
 	short, cancel := context.WithCancel(ctx)
 	cancel()

@@ -34,7 +34,7 @@ func (c *ControlPlane) ImportTopic(ctx context.Context, t *metadata.Topic, range
 	if err != nil {
 		return nil, fmt.Errorf("import topic %.250q: %w", t.Name, err)
 	}
-	got, err := c.changeTopic(ctx, t.Name, &metadata.FinishImport{TopicName: t.Name, Topic: t.UID, Nonce: t.Nonce})
+	got, err := c.claimName(ctx, t.Name, t.Nonce, &metadata.FinishImport{TopicName: t.Name, Topic: t.UID, Nonce: t.Nonce})
 	if err != nil {
 		return nil, fmt.Errorf("import topic %.250q: %w", t.Name, err)
 	}

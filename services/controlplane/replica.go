@@ -170,6 +170,7 @@ type vnodeReplica struct {
 	view    atomic.Pointer[metadata.View]
 	lives   atomic.Uint32
 	started atomic.Bool
+	stale   atomic.Bool // the last probe of its leader failed, and no read has succeeded since
 	settled atomic.Bool // it has answered once since the start
 	applied atomic.Uint64
 	leader  atomic.Uint64 // replica id; 0: none is known

@@ -211,6 +211,7 @@ func (c *ControlPlane) readVnode(ctx context.Context, r *vnodeReplica) (*metadat
 	if err != nil {
 		return nil, err
 	}
+	r.stale.Store(false)
 	return v.(*metadata.View), nil
 }
 

@@ -5,14 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
-	"strings"
-
-	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 )
@@ -79,7 +74,48 @@ func (c *ControlPlane) createTopic(ctx context.Context, n NewTopic) (*metadata.T
 	if _, err := io.ReadFull(c.deps.Rand, cmd.UID[:]); err != nil {
 		return nil, fmt.Errorf("draw a uid: %w", err)
 	}
-	return c.changeTopic(ctx, n.Name, cmd)
+	return c.claimName(ctx, n.Name, cmd.Nonce, cmd)
+}
+
+// claimName proposes a command that gives a name to a topic, after fencing the
+// deleted topics that had the name. A broker with stale metadata still resolves
+// the name to one of those, and would acknowledge writes there (INV-P11).
+func (c *ControlPlane) claimName(
+	ctx context.Context, name string, nonce metadata.Nonce, cmd metadata.Command,
+) (*metadata.Topic, error) {
+	ctx, cancel := c.host.Bounded(ctx)
+	defer cancel()
+	view, holder, err := c.readTopic(ctx, name)
+	if err != nil && !errors.Is(err, storage.ErrTopicNotFound) {
+		return nil, err
+	}
+	// Decided here: a proposal could land right after the holder's deletion.
+	if holder != nil && holder.Nonce != nonce && !view.HasCreated(name, nonce) {
+		return nil, fmt.Errorf("the name is taken: %w", storage.ErrTopicExists)
+	}
+	fenced := map[storage.TopicUID]bool{}
+	fenceDeleted := func(view *metadata.View) (err error) {
+		view.Deleting(func(t *metadata.Topic) bool {
+			if t.Name == name && !fenced[t.UID] && c.deps.FenceTopic != nil {
+				fenced[t.UID] = true
+				err = c.deps.FenceTopic(ctx, t)
+			}
+			return err == nil
+		})
+		return err
+	}
+	if err := fenceDeleted(view); err != nil {
+		return nil, err
+	}
+	t, err := c.changeTopic(ctx, name, cmd)
+	if err != nil {
+		return nil, err
+	}
+	// Another topic may have been created and deleted while cmd was in flight.
+	if err := fenceDeleted(c.routes.Load().find(name).view.Load()); err != nil {
+		return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
+	}
+	return t, nil
 }
 
 // mayGrow refuses what is new while the disk of the Raft log is full: what is left is for what others need, and for what makes room again.
@@ -123,11 +159,7 @@ func (c *ControlPlane) changeTopic(ctx context.Context, name string, cmd metadat
 		return nil, err
 	}
 	// The replica that answered is this one, so its view holds the effect.
-	t := r.view.Load().TopicByUID(res.UID)
-	if t == nil || t.State != metadata.TopicActive {
-		return nil, fmt.Errorf("it was deleted since: %w", storage.ErrTopicNotFound)
-	}
-	return t, nil
+	return r.view.Load().ActiveTopic(res.UID)
 }
 
 func (c *ControlPlane) drawNonce(n *metadata.Nonce) (err error) {
@@ -198,7 +230,7 @@ func (c *ControlPlane) updateTopic(ctx context.Context, u TopicUpdate) (*metadat
 	for {
 		// "Any version" is still a compare-and-set, on the version and life of the topic that is there now: a proposal that is applied
 		// late must not undo a newer change.
-		t, err := c.topic(ctx, u.Name)
+		t, err := c.Topic(ctx, u.Name)
 		if err != nil {
 			return nil, err
 		}
@@ -338,186 +370,4 @@ func (c *ControlPlane) segmentCommand(ctx context.Context, name string, cmd meta
 		return metadata.Result{}, err
 	}
 	return res, commandError(res)
-}
-
-// Topic finds a topic by name with a linearizable read: what was answered before this call is seen. Errors:
-// storage.ErrTopicNotFound, storage.ErrStaleRoute, storage.ErrUnavailable.
-func (c *ControlPlane) Topic(ctx context.Context, name string) (*metadata.Topic, error) {
-	t, err := c.topic(ctx, name)
-	if err != nil {
-		return nil, fmt.Errorf("topic %.250q: %w", name, err)
-	}
-	return t, nil
-}
-
-func (c *ControlPlane) topic(ctx context.Context, name string) (*metadata.Topic, error) {
-	r, err := c.owner(name)
-	if err != nil {
-		return nil, err
-	}
-	v, err := c.readVnode(ctx, r)
-	if err != nil {
-		return nil, err
-	}
-	t, outcome := v.Topic(name)
-	switch outcome {
-	case metadata.OutcomeOK:
-		return t, nil
-	case metadata.OutcomeStaleRoute:
-		return nil, fmt.Errorf("vnode %d does not own it: %w", r.vnode, storage.ErrStaleRoute)
-	}
-	return nil, storage.ErrTopicNotFound
-}
-
-// CachedTopic finds a topic by name in what this broker has applied, without a lock, an allocation or a message. False: not known
-// here, which does not mean that there is none; ask Topic.
-func (c *ControlPlane) CachedTopic(name string) (*metadata.Topic, bool) {
-	r := c.routes.Load().find(name)
-	if r == nil {
-		return nil, false
-	}
-	t, outcome := r.view.Load().Topic(name)
-	return t, outcome == metadata.OutcomeOK
-}
-
-// CachedTopicByUID is CachedTopic by uid, over all vnodes. It also finds deleting topics.
-func (c *ControlPlane) CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool) {
-	for _, r := range c.routes.Load().vnodes {
-		if t := r.view.Load().TopicByUID(uid); t != nil {
-			return t, true
-		}
-	}
-	return nil, false
-}
-
-// MaxList bounds one ListTopics.
-const MaxList = 10_000
-
-// ListTopics returns up to limit (at most MaxList) active topics by name, those after a name that have a prefix, by linearizable
-// reads of all vnodes; more says that further ones follow. A vnode that does not answer makes the whole call
-// storage.ErrUnavailable: a list is whole or it is not given.
-func (c *ControlPlane) ListTopics(ctx context.Context, prefix, after string, limit int) (topics []*metadata.Topic, more bool, err error) {
-	limit = min(limit, MaxList)
-	rt := c.routes.Load()
-	parts := make([][]*metadata.Topic, len(rt.vnodes))
-	g, ctx := errgroup.WithContext(ctx)
-	for i, r := range rt.vnodes {
-		g.Go(func() error {
-			v, err := c.listable(ctx, r)
-			if err != nil {
-				return fmt.Errorf("vnode %d: %w", r.vnode, err)
-			}
-			parts[i] = v.List(prefix, after, limit+1)
-			return nil
-		})
-	}
-	if err := g.Wait(); err != nil {
-		return nil, false, fmt.Errorf("list topics: %w", err)
-	}
-	if len(rt.vnodes) == 0 {
-		return nil, false, fmt.Errorf("list topics: the ring is not known: %w", storage.ErrUnavailable)
-	}
-	for _, p := range parts {
-		topics = append(topics, p...)
-	}
-	slices.SortFunc(topics, func(a, b *metadata.Topic) int { return strings.Compare(a.Name, b.Name) })
-	if len(topics) > limit {
-		return topics[:limit], true, nil
-	}
-	return topics, false, nil
-}
-
-// listable is a linearizable view of a vnode that knows what it owns.
-func (c *ControlPlane) listable(ctx context.Context, r *vnodeReplica) (*metadata.View, error) {
-	if !r.started.Load() {
-		return nil, fmt.Errorf("it is not running here: %w", storage.ErrUnavailable)
-	}
-	v, err := c.readVnode(ctx, r)
-	if err != nil {
-		return nil, err
-	}
-	if !v.Initialized() {
-		return nil, fmt.Errorf("it has no arcs yet: %w", storage.ErrUnavailable)
-	}
-	return v, nil
-}
-
-// Topics are the active topics of one vnode in what this broker has applied, by name.
-func (c *ControlPlane) Topics(vnode uint32) []*metadata.Topic {
-	r := c.routes.Load().vnode(vnode)
-	if r == nil {
-		return nil
-	}
-	v := r.view.Load()
-	active, _ := v.Len()
-	out := make([]*metadata.Topic, 0, active)
-	v.Topics(func(t *metadata.Topic) bool {
-		out = append(out, t)
-		return true
-	})
-	return out
-}
-
-// ReadTopics are the active topics of one vnode, as of a linearizable read. Errors: storage.ErrUnavailable, ErrStaleRoute.
-func (c *ControlPlane) ReadTopics(ctx context.Context, vnode uint32) (out []*metadata.Topic, err error) {
-	r := c.routes.Load().vnode(vnode)
-	if r == nil {
-		return nil, fmt.Errorf("topics of vnode %d: %w", vnode, storage.ErrStaleRoute)
-	}
-	v, err := c.readVnode(ctx, r)
-	if err != nil {
-		return nil, fmt.Errorf("topics of vnode %d: %w", vnode, err)
-	}
-	v.Topics(func(t *metadata.Topic) bool {
-		out = append(out, t)
-		return true
-	})
-	return out, nil
-}
-
-// Deleting are the topics of one vnode that wait for ForgetTopic, in what this broker has applied, by uid.
-func (c *ControlPlane) Deleting(vnode uint32) []*metadata.Topic {
-	r := c.routes.Load().vnode(vnode)
-	if r == nil {
-		return nil
-	}
-	var out []*metadata.Topic
-	r.view.Load().Deleting(func(t *metadata.Topic) bool {
-		out = append(out, t)
-		return true
-	})
-	return out
-}
-
-// Watch begins to collect changes of all topics of this broker's vnodes. The first Take says All. Close it when done.
-func (c *ControlPlane) Watch() *watch.Watcher { return c.changes.Watch() }
-
-// Changed returns a channel that has a token after each change of the topic, until done is called.
-func (c *ControlPlane) Changed(uid storage.TopicUID) (changed <-chan struct{}, done func()) {
-	return c.changes.Wait(uid)
-}
-
-// Await returns the topic as soon as until is true of it in the local view: at once, or after a change. Errors: ctx's; a stop's;
-// storage.ErrTopicNotFound when the local view has no topic of this uid (any more).
-func (c *ControlPlane) Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error) {
-	ch, done := c.changes.Wait(uid) // before the first look, so that no change falls between
-	defer done()
-	for {
-		t, ok := c.CachedTopicByUID(uid)
-		if !ok {
-			return nil, storage.ErrTopicNotFound
-		}
-		if until(t) {
-			return t, nil
-		}
-		select {
-		case <-ch:
-		case <-ctx.Done():
-			return nil, ctx.Err()
-		case <-c.stopped:
-			return nil, c.stopErr
-		case <-c.closed:
-			return nil, storage.ErrClosed
-		}
-	}
 }

@@ -39,8 +39,8 @@ func (c *Coordinator) ensureAnywhere(ctx context.Context, uid storage.TopicUID, 
 	b, ok := c.deps.ControlPlane.CoordinatorOf(uid)
 	switch {
 	case !ok:
-		if _, known := c.deps.ControlPlane.CachedTopicByUID(uid); !known {
-			return nil, fmt.Errorf("topic %s: %w", uid, storage.ErrTopicNotFound)
+		if _, err := c.deps.ControlPlane.CachedActiveTopic(uid); err != nil {
+			return nil, fmt.Errorf("topic %s: %w", uid, err)
 		}
 		_ = pause.For(ctx, 50*time.Millisecond) // an election is under way
 		if ctx.Err() != nil {

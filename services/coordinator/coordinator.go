@@ -82,11 +82,13 @@ type ControlPlane interface {
 	Watch() *watch.Watcher
 	PolicyOf(*metadata.Topic) (p root.Policy, resolved bool)
 	State() *root.State
+	ReadState(context.Context) (*root.State, error)
 }
 
 // Topics finds topics, and who coordinates them.
 type Topics interface {
 	CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool)
+	CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error)
 	Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error)
 	// Topic reads a topic behind everything that was decided before the call.
 	Topic(ctx context.Context, name string) (*metadata.Topic, error)

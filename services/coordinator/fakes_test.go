@@ -311,6 +311,10 @@ func (w *world) view() *metadata.View {
 	return w.machine.View()
 }
 
+func (w *world) CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic, error) {
+	return w.view().ActiveTopic(uid)
+}
+
 func (w *world) CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool) {
 	t := w.view().TopicByUID(uid)
 	return t, t != nil
@@ -429,6 +433,7 @@ func (w *world) PolicyOf(t *metadata.Topic) (root.Policy, bool) {
 	return w.State().PolicyOf(t.Policy)
 }
 
+func (w *world) ReadState(context.Context) (*root.State, error) { return w.State(), nil }
 func (w *world) State() *root.State {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -54,6 +54,7 @@ func (c *Coordinator) notYet(id storage.RangeID) error {
 
 func (c *Coordinator) makeHead(ctx context.Context, id storage.RangeID) (*metadata.Segment, error) {
 	c.desk.Want(id)
+	refreshed := false
 	for passes := 0; passes < headPasses; {
 		c.unchanged(ctx, id)
 		t, r, err := c.find(id)
@@ -63,6 +64,12 @@ func (c *Coordinator) makeHead(ctx context.Context, id storage.RangeID) (*metada
 		seg, why := r.Open, replication.ReasonRestart
 		if seg == nil {
 			seg, err = c.open(ctx, t, r)
+			if errors.Is(err, storage.ErrPolicyUnresolved) && !refreshed { // a final error, so the cache is not enough
+				refreshed = true
+				if err = c.refreshPolicy(ctx, t); err == nil {
+					continue
+				}
+			}
 			if errors.Is(err, storage.ErrConflict) { // an earlier order to open has landed meanwhile, and is not seen here yet
 				if pause.For(ctx, openAgain/10) != nil {
 					return nil, fmt.Errorf("range %s: %w: %w", id, storage.ErrUnavailable, err)
@@ -129,9 +136,9 @@ func (c *Coordinator) elsewhere(r *metadata.Range, seg *metadata.Segment) bool {
 }
 
 func (c *Coordinator) find(id storage.RangeID) (*metadata.Topic, *metadata.Range, error) {
-	t, ok := c.deps.ControlPlane.CachedTopicByUID(id.Topic)
-	if !ok || t.State != metadata.TopicActive {
-		return nil, nil, fmt.Errorf("topic %s: %w", id.Topic, storage.ErrTopicNotFound)
+	t, err := c.deps.ControlPlane.CachedActiveTopic(id.Topic)
+	if err != nil {
+		return nil, nil, fmt.Errorf("topic %s: %w", id.Topic, err)
 	}
 	r := t.Range(id)
 	if r == nil || r.State != metadata.RangeActive {

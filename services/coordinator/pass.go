@@ -78,9 +78,9 @@ type passRun struct {
 
 // runPass is one pass. Of gone, an operator has said that their brokers are gone for good. hold, if not nil, is asked to record the seal together with more.
 func (c *Coordinator) runPass(ctx context.Context, id storage.SegmentID, why replication.Reason, gone []storage.BrokerID, hold hold) error {
-	t, ok := c.deps.ControlPlane.CachedTopicByUID(id.Range.Topic)
-	if !ok {
-		return fmt.Errorf("topic %s: %w", id.Range.Topic, storage.ErrTopicNotFound)
+	t, err := c.deps.ControlPlane.CachedActiveTopic(id.Range.Topic)
+	if err != nil {
+		return fmt.Errorf("topic %s: %w", id.Range.Topic, err)
 	}
 	seg := t.Segment(id)
 	if seg == nil || seg.State != metadata.SegmentOpen {

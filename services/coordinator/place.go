@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"time"
@@ -27,9 +28,9 @@ func (c *Coordinator) nextSet(r *metadata.Range) (policy root.Policy, set []stor
 // policyOf is the policy by which the next segment of a range is opened. Where the topic's does not exist, it is opened as the last one was. Errors:
 // storage.ErrPolicyUnresolved (there is no last one), storage.ErrTopicNotFound.
 func (c *Coordinator) policyOf(r *metadata.Range) (root.Policy, error) {
-	t, ok := c.deps.ControlPlane.CachedTopicByUID(r.ID.Topic)
-	if !ok {
-		return root.Policy{}, fmt.Errorf("topic %s: %w", r.ID.Topic, storage.ErrTopicNotFound)
+	t, err := c.deps.ControlPlane.CachedActiveTopic(r.ID.Topic)
+	if err != nil {
+		return root.Policy{}, fmt.Errorf("topic %s: %w", r.ID.Topic, err)
 	}
 	policy, resolved := c.deps.ControlPlane.PolicyOf(t)
 	if resolved {
@@ -40,6 +41,15 @@ func (c *Coordinator) policyOf(r *metadata.Range) (root.Policy, error) {
 		return root.Policy{}, fmt.Errorf("POLICY_UNRESOLVED: topic %s is bound to policy %s: %w", t.Name, t.Policy, storage.ErrPolicyUnresolved)
 	}
 	return policy.Like(int(last.ReplicationFactor), int(last.Quorum)), nil
+}
+
+// refreshPolicy brings the cached policies, and the topic's binding, up to date.
+func (c *Coordinator) refreshPolicy(ctx context.Context, t *metadata.Topic) error {
+	_, err := c.deps.ControlPlane.Topic(ctx, t.Name)
+	if err == nil {
+		_, err = c.deps.ControlPlane.ReadState(ctx)
+	}
+	return err
 }
 
 // lastOf is the last segment of a range, or before it has one, of those that it follows.

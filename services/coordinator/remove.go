@@ -4,7 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
+	"sync"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -16,6 +21,12 @@ const (
 	removeAgain = 5 * time.Second
 	// removeTells is how many tries are told of once: those of a minute or more.
 	removeTells = 12
+	// dropTimeout bounds the deletion of one replica.
+	dropTimeout = 10 * time.Second
+	// fenceRetry is the time between two attempts to fence a replica of a deleted topic.
+	fenceRetry = 100 * time.Millisecond
+	// fenceConcurrency is how many segments of a deleted topic are fenced at a time.
+	fenceConcurrency = 64
 )
 
 // startRemove removes a deleted topic in the background, unless that is under way.
@@ -41,6 +52,7 @@ func (c *Coordinator) startRemove(uid storage.TopicUID) {
 // remove deletes the data of a deleted topic: every replica that its record names, then what else lies on this disk under its uid (the
 // tombstone condemns all of it), then the record.
 func (c *Coordinator) remove(ctx context.Context, t *metadata.Topic) error {
+	failed := map[storage.BrokerID]error{} // one broker that is down must not keep the data on the others
 	for _, r := range t.Ranges() {
 		segs := r.Closed
 		if r.Open != nil {
@@ -48,18 +60,17 @@ func (c *Coordinator) remove(ctx context.Context, t *metadata.Topic) error {
 		}
 		for _, seg := range segs {
 			for _, b := range seg.Replicas {
-				if _, known := c.deps.ControlPlane.State().Broker(b); !known {
+				if c.deps.ControlPlane.State().WasRemoved(b) {
 					continue // removed for ever: its disk is never taken back
 				}
-				w, err := c.way(b)
-				if err == nil {
-					err = w.Drop(ctx, seg.ID)
-				}
-				if err != nil {
-					return err
+				if failed[b] == nil {
+					failed[b] = c.dropReplica(ctx, b, seg.ID)
 				}
 			}
 		}
+	}
+	if err := errors.Join(slices.Collect(maps.Values(failed))...); err != nil {
+		return err
 	}
 	here, err := c.deps.Store.ListTopic(t.UID)
 	if err != nil {
@@ -80,4 +91,69 @@ func (c *Coordinator) remove(ctx context.Context, t *metadata.Topic) error {
 	}
 	c.log.InfoContext(ctx, "topic removed", "topic", t.Name, "uid", t.UID.String())
 	return nil
+}
+
+func (c *Coordinator) dropReplica(ctx context.Context, b storage.BrokerID, id storage.SegmentID) error {
+	replicas, err := c.way(b)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, dropTimeout)
+	defer cancel()
+	return replicas.Drop(ctx, id)
+}
+
+// FenceTopic returns nil once no open segment of a deleted topic can commit an
+// append. Any broker may call it. It returns storage.ErrUnavailable if ctx ends
+// first.
+func (c *Coordinator) FenceTopic(ctx context.Context, t *metadata.Topic) error {
+	var segments errgroup.Group
+	segments.SetLimit(fenceConcurrency)
+	for _, r := range t.Ranges() {
+		if r.Open != nil {
+			segments.Go(func() error { return c.fenceSegment(ctx, r.Open) })
+		}
+	}
+	return segments.Wait()
+}
+
+// fenceSegment fences replicas until fewer than a write quorum are left.
+func (c *Coordinator) fenceSegment(ctx context.Context, seg *metadata.Segment) error {
+	var calls sync.WaitGroup
+	defer calls.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	fenced := make(chan storage.BrokerID, len(seg.Replicas))
+	for _, b := range seg.Replicas {
+		calls.Go(func() {
+			for !c.fenceReplica(ctx, b, seg) {
+				if pause.For(ctx, fenceRetry) != nil {
+					return
+				}
+			}
+			fenced <- b
+		})
+	}
+	for left := slices.Clone(seg.Replicas); len(left) >= int(seg.Quorum); {
+		select {
+		case b := <-fenced:
+			left = slices.DeleteFunc(left, func(other storage.BrokerID) bool { return other == b })
+		case <-ctx.Done():
+			return fmt.Errorf("a deleted topic with this name could still accept writes on brokers %v, which do not respond; "+
+				"restart or decommission them, or use another name: %w", left, storage.ErrUnavailable)
+		}
+	}
+	return nil
+}
+
+// fenceReplica reports whether a replica will never accept another append.
+func (c *Coordinator) fenceReplica(ctx context.Context, b storage.BrokerID, seg *metadata.Segment) bool {
+	if c.deps.ControlPlane.State().WasRemoved(b) {
+		return true
+	}
+	replicas, err := c.way(b)
+	if err == nil {
+		_, err = replicas.Fence(ctx, seg.ID, seg.Header())
+	}
+	return err == nil || errors.Is(err, storage.ErrSealed) || errors.Is(err, storage.ErrDamaged)
 }

@@ -54,8 +54,8 @@ func (c *Coordinator) replaceAnywhere(ctx context.Context, most int, ids []stora
 	b, ok := c.deps.ControlPlane.CoordinatorOf(uid)
 	switch {
 	case !ok:
-		if _, known := c.deps.ControlPlane.CachedTopicByUID(uid); !known {
-			return nil, fmt.Errorf("topic %s: %w", uid, storage.ErrTopicNotFound)
+		if _, err := c.deps.ControlPlane.CachedActiveTopic(uid); err != nil {
+			return nil, fmt.Errorf("topic %s: %w", uid, err)
 		}
 		return nil, fmt.Errorf("the topic's metadata has no leader: %w", storage.ErrStaleRoute)
 	case b == c.cfg.Self:
@@ -95,9 +95,9 @@ func (c *Coordinator) replace(ctx context.Context, most int, ids []storage.Range
 	ctx, cancel := context.WithTimeout(ctx, headPatience)
 	defer cancel()
 	for try := 1; ; try++ {
-		known, ok := c.deps.ControlPlane.CachedTopicByUID(ids[0].Topic)
-		if !ok {
-			return nil, fmt.Errorf("topic %s: %w", ids[0].Topic, storage.ErrTopicNotFound)
+		known, err := c.deps.ControlPlane.CachedActiveTopic(ids[0].Topic)
+		if err != nil {
+			return nil, fmt.Errorf("topic %s: %w", ids[0].Topic, err)
 		}
 		t, err := c.deps.ControlPlane.Topic(ctx, known.Name)
 		if err != nil {

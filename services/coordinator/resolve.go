@@ -70,9 +70,9 @@ func (c *Coordinator) Resolve(ctx context.Context, id storage.SegmentID, lostFro
 func (c *Coordinator) resolve(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (Resolution, error) {
 	ctx, cancel := context.WithTimeout(ctx, resolvePatience)
 	defer cancel()
-	t, ok := c.deps.ControlPlane.CachedTopicByUID(id.Range.Topic)
-	if !ok {
-		return Resolution{}, fmt.Errorf("resolve %s: %w", id, storage.ErrTopicNotFound)
+	t, err := c.deps.ControlPlane.CachedActiveTopic(id.Range.Topic)
+	if err != nil {
+		return Resolution{}, fmt.Errorf("resolve %s: %w", id, err)
 	}
 	seg := t.Segment(id)
 	switch {

@@ -46,7 +46,9 @@ const (
 // Topics finds topics.
 type Topics interface {
 	CachedTopic(name string) (*metadata.Topic, bool)
-	CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool)
+	CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic, error)
+	// CheckContact fails if this broker has lost contact with the metadata leader of a topic.
+	CheckContact(name string) error
 	Topic(ctx context.Context, name string) (*metadata.Topic, error)
 	// Changed returns a channel that has a token after each change of the topic's record, until done is called.
 	Changed(uid storage.TopicUID) (changed <-chan struct{}, done func())
@@ -147,78 +149,32 @@ func (s *Service) Fetch(ctx context.Context, req *v1.FetchRequest) (*v1.FetchRes
 		return nil, err
 	}
 	if req.GetEnd() != "" {
-		now, end, err := s.parse(ctx, t, req.GetEnd())
+		r.end = new(frontier.Frontier)
+		t, err = s.confirmFailure(ctx, t, func(t *metadata.Topic) (err error) {
+			if *r.end, err = parseCursor(t, req.GetEnd()); err != nil {
+				err = fmt.Errorf("end: %w", err)
+			}
+			return badCursor(err)
+		})
 		if err != nil {
-			return nil, badCursor(fmt.Errorf("end: %w", err))
+			return nil, err
 		}
-		t, r.end = now, &end
 	}
 	return s.page(ctx, t, &f, r)
-}
-
-// begin finds the topic and where to read.
-func (s *Service) begin(ctx context.Context, name, cursor string, start *v1.StartPosition) (*metadata.Topic, frontier.Frontier, error) {
-	t, ok := s.deps.Topics.CachedTopic(name)
-	if !ok {
-		if err := metadata.ValidTopicName(name); err != nil {
-			return nil, frontier.Frontier{}, &rpc.Error{Reason: v1.Reason_INVALID_TOPIC_NAME, Text: "topic name", Cause: err}
-		}
-		var err error
-		if t, err = s.deps.Topics.Topic(ctx, name); err != nil {
-			return nil, frontier.Frontier{}, err
-		}
-	}
-	if cursor == "" {
-		f, err := s.place(ctx, t, start)
-		return t, f, err
-	}
-	t, f, err := s.parse(ctx, t, cursor)
-	return t, f, badCursor(err)
-}
-
-// parse reads a cursor of a topic. One that another broker has made may name ranges that this one has not heard of yet: then the record is read anew.
-func (s *Service) parse(ctx context.Context, t *metadata.Topic, token string) (*metadata.Topic, frontier.Frontier, error) {
-	f, err := frontier.Parse(token, t.UID)
-	if err != nil {
-		return t, f, err
-	}
-	f.Join()
-	if err = f.Fit(metadata.Lineage{Topic: t}); !errors.Is(err, frontier.ErrUnknownRange) {
-		return t, f, err
-	}
-	now, readErr := s.deps.Topics.Topic(ctx, t.Name)
-	if readErr != nil {
-		return t, f, fmt.Errorf("a range of the cursor is not known here yet: %w", readErr)
-	}
-	if now.UID == t.UID {
-		t, err = now, f.Fit(metadata.Lineage{Topic: now})
-	}
-	return t, f, err
-}
-
-func badCursor(err error) error {
-	var beyond *frontier.BeyondEndError
-	switch {
-	case err == nil:
-		return nil
-	case errors.As(err, &beyond):
-		near, tokenErr := beyond.Nearest.Token()
-		if tokenErr != nil {
-			return tokenErr
-		}
-		return &rpc.Error{Reason: v1.Reason_BEYOND_END, Text: "fetch", Cause: err, Metadata: map[string]string{"nearest_cursor": near}}
-	case errors.Is(err, frontier.ErrUnknownRange):
-		return &rpc.Error{Reason: v1.Reason_UNKNOWN_RANGE, Text: "fetch", Cause: err}
-	case errors.Is(err, storage.ErrTooLarge):
-		return &rpc.Error{Reason: v1.Reason_LIMIT_EXCEEDED, Text: "fetch", Cause: err, Metadata: map[string]string{"limit": "cursor_bytes", "limit_bytes": fmt.Sprint(storage.MaxCursorBytes)}}
-	}
-	return &rpc.Error{Reason: v1.Reason_INVALID_CURSOR, Text: "fetch", Cause: err}
 }
 
 // page reads a page, and tells of pages that cannot be read. That a caller has gone is no failure.
 func (s *Service) page(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, r request) (*v1.FetchResponse, error) {
 	began := time.Now()
-	page, err := s.readPage(ctx, t, f, r)
+	var page *v1.FetchResponse
+	_, err := s.confirmFailure(ctx, t, func(t *metadata.Topic) (err error) {
+		next := *f // a failed attempt must not move the cursor
+		next.Positions = slices.Clone(f.Positions)
+		if page, err = s.readPage(ctx, t, &next, r); err == nil {
+			*f = next
+		}
+		return err
+	})
 	if err != nil && ctx.Err() == nil && s.deps.Observe != nil && !r.part.Uncounted {
 		s.deps.Observe(t.UID, 0, 0, time.Since(began), err)
 	}
@@ -235,7 +191,10 @@ func (s *Service) readPage(ctx context.Context, t *metadata.Topic, f *frontier.F
 	// Who waits anyway asks no other broker about a range of which it is known that it had nothing new a moment ago: it is woken by what comes.
 	for waited := r.wait >= lookAgain; ; {
 		// Watch before reading: what arrives in between wakes the wait.
-		w := s.watch(t, f, r.wait > 0 || patient)
+		w, t, err := s.watchLatest(t, f, r.wait > 0 || patient)
+		if err != nil {
+			return nil, err
+		}
 		b := newBuilder(ctx, r)
 		b.grown = waited
 		blocked, err := s.read(ctx, t, f, b)
@@ -257,6 +216,11 @@ func (s *Service) readPage(ctx context.Context, t *metadata.Topic, f *frontier.F
 		if r.reached(t, f) {
 			w.cancel()
 			return s.emptyPage(ctx, t, f, b)
+		}
+		// Without the leader, "no new records" may only mean "no new metadata".
+		if err := s.deps.Topics.CheckContact(t.Name); err != nil {
+			w.cancel()
+			return nil, err
 		}
 		if blocked != nil && !patient {
 			patient = true
@@ -280,9 +244,6 @@ func (s *Service) readPage(ctx context.Context, t *metadata.Topic, f *frontier.F
 			}
 			return s.emptyPage(ctx, t, f, b)
 		}
-		if t, err = s.again(t); err != nil {
-			return nil, err
-		}
 	}
 }
 
@@ -301,7 +262,8 @@ func (r *request) reached(t *metadata.Topic, f *frontier.Frontier) bool {
 
 // catchUp adds to a page what is committed and a moment later also written, so that a reader finds what was acknowledged before it asked.
 func (s *Service) catchUp(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *builder) error {
-	w := s.watch(t, f, true)
+	var w watched
+	s.watchSegments(&w, t, f)
 	defer w.cancel()
 	over := time.NewTimer(behindGrace)
 	defer over.Stop()
@@ -355,15 +317,6 @@ func (s *Service) told(t *metadata.Topic, f *frontier.Frontier) bool {
 	})
 }
 
-// again returns the topic as it is now.
-func (s *Service) again(t *metadata.Topic) (*metadata.Topic, error) {
-	now, ok := s.deps.Topics.CachedTopicByUID(t.UID)
-	if !ok || now.State != metadata.TopicActive {
-		return nil, fmt.Errorf("topic %s was deleted: %w", t.Name, storage.ErrTopicNotFound)
-	}
-	return now, nil
-}
-
 // watched are the wake-ups of one wait.
 type watched struct {
 	records chan struct{}
@@ -377,18 +330,32 @@ func (w watched) cancel() {
 	}
 }
 
-func (s *Service) watch(t *metadata.Topic, f *frontier.Frontier, wait bool) (w watched) {
-	if !wait {
-		return w
+// watchLatest returns the newest cached version of a topic and, if wait is set,
+// watches it. It subscribes first, so that no change falls in between.
+func (s *Service) watchLatest(t *metadata.Topic, f *frontier.Frontier, wait bool) (watched, *metadata.Topic, error) {
+	var w watched
+	if wait {
+		changed, done := s.deps.Topics.Changed(t.UID)
+		w = watched{topic: changed, cancels: []func(){done}}
 	}
-	changed, done := s.deps.Topics.Changed(t.UID)
-	w = watched{records: make(chan struct{}, 1), topic: changed, cancels: []func(){done}}
+	latest, err := s.deps.Topics.CachedActiveTopic(t.UID)
+	if err != nil {
+		w.cancel()
+		return w, nil, fmt.Errorf("topic %s: %w", t.Name, err)
+	}
+	if wait {
+		s.watchSegments(&w, latest, f)
+	}
+	return w, latest, nil
+}
+
+func (s *Service) watchSegments(w *watched, t *metadata.Topic, f *frontier.Frontier) {
+	w.records = make(chan struct{}, 1)
 	for _, p := range f.Positions {
 		if r := t.Range(p.Range); r != nil && r.Open != nil {
 			w.cancels = append(w.cancels, s.deps.Replicas.Watch(r.Open, storage.EndBefore(p.Offset), w.records))
 		}
 	}
-	return w
 }
 
 func (s *Service) finish(t *metadata.Topic, f *frontier.Frontier, b *builder) (*v1.FetchResponse, error) {
@@ -417,11 +384,12 @@ func (s *Service) emptyPage(ctx context.Context, t *metadata.Topic, f *frontier.
 		tail := b.req.reached(t, f)
 		b.out.AtTail = &tail
 	} else if b.req.wantTail {
-		now, err := s.deps.Topics.Topic(ctx, t.Name)
-		if err == nil && now.UID == t.UID {
-			if tail, known := s.atTail(ctx, now, f); known {
-				b.out.AtTail = &tail
-			}
+		now, err := s.rereadTopic(ctx, t)
+		if err != nil {
+			return nil, err
+		}
+		if tail, known := s.atTail(ctx, now, f); known {
+			b.out.AtTail = &tail
 		}
 	}
 	return s.finish(t, f, b)
@@ -455,12 +423,9 @@ func (s *Service) atTail(ctx context.Context, t *metadata.Topic, f *frontier.Fro
 		if r == nil {
 			return false, false
 		}
-		end := r.SealedEnd
-		if r.Open != nil {
-			var err error
-			if end, err = s.deps.Replicas.Latest(ctx, r.Open); err != nil {
-				return false, false
-			}
+		end, err := s.readEnd(ctx, r)
+		if err != nil {
+			return false, false
 		}
 		if storage.EndBefore(p.Offset) != end || r.State != metadata.RangeActive {
 			return false, true
@@ -508,8 +473,11 @@ func (s *Service) Subscribe(ctx context.Context, req *v1.SubscribeRequest, strea
 	if err != nil {
 		return err
 	}
-	for {
-		page, err := s.page(ctx, t, &f, r)
+	// The first page does not wait, so that the client has a cursor to resume from.
+	first := r
+	first.wait = 0
+	for next := first; ; next = r {
+		page, err := s.page(ctx, t, &f, next)
 		if err != nil {
 			return err
 		}
@@ -522,9 +490,6 @@ func (s *Service) Subscribe(ctx context.Context, req *v1.SubscribeRequest, strea
 		case <-s.deps.Closing:
 			return rpc.Fail(v1.Reason_SHUTTING_DOWN, nil, "the broker is shutting down; resume from the last cursor")
 		default:
-		}
-		if t, err = s.again(t); err != nil {
-			return err
 		}
 	}
 }

@@ -61,14 +61,19 @@ func (f *fakes) apply(t *testing.T, c metadata.Command) {
 func (f *fakes) CachedTopic(name string) (*metadata.Topic, bool) {
 	return f.topic, f.topic != nil && name == f.topic.Name
 }
-func (f *fakes) CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool) {
-	return f.topic, f.topic != nil
+func (f *fakes) CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error) {
+	if f.topic == nil {
+		return nil, metadata.ErrNotApplied
+	}
+	return f.topic, nil
 }
+func (f *fakes) CheckContact(string) error { return nil }
 func (f *fakes) Topic(context.Context, string) (*metadata.Topic, error) {
 	if f.topic == nil {
 		return nil, storage.ErrUnavailable
 	}
-	return cmp.Or(f.fresh, f.topic), nil
+	f.topic = cmp.Or(f.fresh, f.topic) // a linearizable read updates the cache
+	return f.topic, nil
 }
 func (f *fakes) Changed(storage.TopicUID) (<-chan struct{}, func()) { return nil, func() {} }
 func (f *fakes) Committed(context.Context, *metadata.Segment) (storage.End, error) {
@@ -256,8 +261,16 @@ func TestMissingObjectIsTold(t *testing.T) {
 		edit func(t *testing.T, f *fakes)
 		want v1.Reason
 	}{
-		"missing":        {func(*testing.T, *fakes) {}, v1.Reason_DATA_CORRUPT},
-		"replaced":       {func(t *testing.T, f *fakes) { f.fresh = with(t, 2).topic }, v1.Reason_RANGE_BLOCKED},
+		"missing": {func(*testing.T, *fakes) {}, v1.Reason_DATA_CORRUPT},
+		"replaced": {func(t *testing.T, f *fakes) {
+			f.fresh = with(t, 2).topic
+			f.rolls = func() error {
+				if f.topic == f.fresh { // only the old object is missing
+					return storage.ErrUnavailable
+				}
+				return nil
+			}
+		}, v1.Reason_RANGE_BLOCKED},
 		"a copy is away": {func(_ *testing.T, f *fakes) { f.readErr = errors.Join(storage.ErrUnavailable, f.readErr) }, v1.Reason_RANGE_BLOCKED},
 	} {
 		synctest.Test(t, func(t *testing.T) {
@@ -346,7 +359,7 @@ func TestCursorOfRangesNotHeardOf(t *testing.T) {
 	if _, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: cursor.GetCursor(), End: cursor.GetCursor()}); err != nil {
 		t.Error(err)
 	}
-	f.fresh = before
+	f.topic, f.fresh = before, before
 	if _, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: cursor.GetCursor()}); reasonOf(err) != v1.Reason_UNKNOWN_RANGE {
 		t.Errorf("of ranges that the topic does not have: %v", err)
 	}

@@ -29,14 +29,14 @@ func encoding(ctx context.Context, e v1.Encoding) v1.Encoding {
 	return v1.Encoding_DATA
 }
 
-// place is the frontier that a start position means now.
+// place is the frontier that a start position means now. The topic is from a linearizable read.
 func (s *Service) place(ctx context.Context, t *metadata.Topic, start *v1.StartPosition) (frontier.Frontier, error) {
 	f := metadata.Lineage{Topic: t}.Beginning()
 	var err error
 	switch at := start.GetAt().(type) {
 	case *v1.StartPosition_Latest:
 		if at.Latest {
-			t, f, err = s.latest(ctx, t)
+			f, err = s.latest(ctx, t)
 		}
 	case *v1.StartPosition_Time:
 		if err := at.Time.CheckValid(); err != nil {
@@ -44,7 +44,7 @@ func (s *Service) place(ctx context.Context, t *metadata.Topic, start *v1.StartP
 		}
 		switch when := at.Time.AsTime(); {
 		case when.After(s.deps.Now()):
-			t, f, err = s.latest(ctx, t)
+			f, err = s.latest(ctx, t)
 		case when.Unix() >= 0: // else it begins with the oldest record; years before 1678 are no storage.Time
 			for moved := true; moved && err == nil; moved = kept(t, &f) { // a range that ended before has others behind it
 				err = s.seek(ctx, t, &f, storage.Time(when.UnixNano()))
@@ -77,27 +77,17 @@ func kept(t *metadata.Topic, f *frontier.Frontier) (moved bool) {
 	}
 }
 
-// latest is the end of everything acknowledged before the call, and the topic that this is of: its record is read anew, as this broker may have been away. It fails
-// unless every range has answered, behind a quorum contact of its own.
-func (s *Service) latest(ctx context.Context, t *metadata.Topic) (*metadata.Topic, frontier.Frontier, error) {
+// latest is the end of everything acknowledged before the call. It fails unless every range responds.
+func (s *Service) latest(ctx context.Context, t *metadata.Topic) (frontier.Frontier, error) {
 	f := frontier.Frontier{Topic: t.UID}
-	now, err := s.deps.Topics.Topic(ctx, t.Name)
-	if err == nil && now.UID != t.UID {
-		err = fmt.Errorf("topic %s was deleted: %w", t.Name, storage.ErrTopicNotFound)
-	}
-	if err != nil {
-		return t, f, err
-	}
-	for _, r := range now.Owners() {
-		end := r.SealedEnd
-		if r.Open != nil {
-			if end, err = s.deps.Replicas.Latest(ctx, r.Open); err != nil {
-				return now, f, s.blocked(r, err)
-			}
+	for _, r := range t.Owners() {
+		end, err := s.readEnd(ctx, r)
+		if err != nil {
+			return f, err
 		}
 		f.Positions = append(f.Positions, frontier.Position{Range: r.ID, Slice: r.Slice, Offset: end.Next()})
 	}
-	return now, f, nil
+	return f, nil
 }
 
 // seek moves each position to the first record appended at or after a time. Append times never fall within a range.
@@ -118,7 +108,8 @@ func (s *Service) seekRange(ctx context.Context, t *metadata.Topic, r *metadata.
 	}
 	for _, seg := range segs {
 		most := storage.MaxOffset
-		if seg.State == metadata.SegmentAbandoned || seg.State == metadata.SegmentSealed && seg.SealTime < at {
+		expired := seg.DeleteTime() != 0 // its entry outlives its replicas
+		if seg.State == metadata.SegmentAbandoned || seg.State == metadata.SegmentSealed && (seg.SealTime < at || expired) {
 			if seg.State == metadata.SegmentSealed {
 				p.Offset = seg.End.Next()
 			}
@@ -167,9 +158,9 @@ func (s *Service) missing(ctx context.Context, t *metadata.Topic, seg *metadata.
 	if !errors.As(err, &gone) || errors.Is(err, storage.ErrUnavailable) {
 		return err
 	}
-	now, readErr := s.deps.Topics.Topic(ctx, t.Name)
-	if readErr != nil || now.UID != t.UID {
-		return err
+	now, readErr := s.rereadTopic(ctx, t)
+	if readErr != nil {
+		return readErr
 	}
 	r := now.Range(seg.ID.Range)
 	if r == nil {
@@ -270,7 +261,7 @@ func (s *Service) read(ctx context.Context, t *metadata.Topic, f *frontier.Front
 	for k := range n {
 		i := (first + k) % n
 		before := b.records
-		err := s.readPosition(ctx, t, &f.Positions[i], b)
+		err := s.readPosition(ctx, t, f, &f.Positions[i], b)
 		if b.records > before {
 			f.Rotation = uint32((i + 1) % n)
 		}
@@ -295,7 +286,7 @@ func (s *Service) read(ctx context.Context, t *metadata.Topic, f *frontier.Front
 var errBehind = errors.New("committed records are not readable yet")
 
 // readPosition adds what one range has from p on, segment by segment.
-func (s *Service) readPosition(ctx context.Context, t *metadata.Topic, p *frontier.Position, b *builder) error {
+func (s *Service) readPosition(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, p *frontier.Position, b *builder) error {
 	r := t.Range(p.Range)
 	if r == nil {
 		return badCursor(fmt.Errorf("range %s: %w", p.Range, frontier.ErrUnknownRange))
@@ -312,7 +303,7 @@ func (s *Service) readPosition(ctx context.Context, t *metadata.Topic, p *fronti
 	for !b.full() && p.Offset < end {
 		seg := r.SegmentAt(p.Offset)
 		if seg == nil {
-			return s.beyond(t, r, p, r.SealedEnd)
+			return s.checkEnd(ctx, t, f, p, r.SealedEnd)
 		}
 		if seg.Loss() != nil && p.Offset >= seg.Loss().From {
 			if err := b.lost(r, seg, p); err != nil {
@@ -336,7 +327,7 @@ func (s *Service) readPosition(ctx context.Context, t *metadata.Topic, p *fronti
 			return s.blocked(r, fmt.Errorf("fetch from topic %s: %w", t.Name, s.missing(ctx, t, seg, err)))
 		}
 		if !limit.Holds(p.Offset) {
-			return s.beyond(t, r, p, limit)
+			return s.checkEnd(ctx, t, f, p, limit)
 		}
 		if len(got) == 0 { // committed, but not in the file yet: the follower wakes us in a moment
 			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: fmt.Sprintf("range %s", r.ID), Retry: lookAgain / 10, Cause: errBehind}
@@ -402,22 +393,6 @@ func (b *builder) lostPlace(end storage.End, p *frontier.Position) error {
 	p.Offset = end.Next()
 	b.told = *p
 	return nil
-}
-
-// beyond is nil at the end and BEYOND_END past it.
-func (s *Service) beyond(t *metadata.Topic, r *metadata.Range, p *frontier.Position, end storage.End) error {
-	if storage.EndBefore(p.Offset) <= end {
-		return nil
-	}
-	near := frontier.Frontier{Topic: t.UID}
-	for _, o := range t.Owners() {
-		at := o.SealedEnd
-		if o.ID == r.ID {
-			at = end
-		}
-		near.Positions = append(near.Positions, frontier.Position{Range: o.ID, Slice: o.Slice, Offset: at.Next()})
-	}
-	return badCursor(&frontier.BeyondEndError{Position: *p, End: end, Nearest: near})
 }
 
 // add puts one batch on the page, from p.Offset on, and moves p. A batch is cut between records where the page is full, except in RAW.

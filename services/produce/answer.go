@@ -9,8 +9,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// answer words the outcomes of a request's writes. The request itself fails only if nothing is known to be written.
-func (s *Service) answer(topic storage.TopicUID, writes []*write, began time.Time) (*v1.ProduceResponse, error) {
+// answer builds the response. A strict request succeeds only if every record is
+// stored (INV-P10); any other fails only if nothing is known to be stored.
+func (s *Service) answer(topic storage.TopicUID, writes []*write, strict bool, began time.Time) (*v1.ProduceResponse, error) {
 	out := &v1.ProduceResponse{Results: make([]*v1.ProduceResult, 0, len(writes))}
 	some, maybe := false, false // of all writes, something is in the log, or may be
 	for _, w := range writes {
@@ -32,6 +33,11 @@ func (s *Service) answer(topic storage.TopicUID, writes []*write, began time.Tim
 		}
 		out.Results = append(out.Results, r)
 	}
+	if strict {
+		if err := requireAllStored(writes, out, maybe); err != nil {
+			return nil, err
+		}
+	}
 	if some || maybe && writes[0].indexes == nil {
 		return out, nil
 	}
@@ -41,6 +47,31 @@ func (s *Service) answer(topic storage.TopicUID, writes []*write, began time.Tim
 		err = fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
 	}
 	return nil, err
+}
+
+// requireAllStored returns nil if every record is stored. Otherwise the error
+// carries the results, and is retryable if any of the failures is.
+func requireAllStored(writes []*write, results *v1.ProduceResponse, maybeStored bool) error {
+	var cause error
+	var stored, total uint32
+	for _, w := range writes {
+		for _, p := range w.pieces() {
+			total += p.header.Records
+			if p.state == written {
+				stored += p.header.Records
+			} else if cause == nil || !rpc.Retryable(cause) {
+				cause = p.err
+			}
+		}
+	}
+	if cause == nil {
+		return nil
+	}
+	err := rpc.Annotate(cause, fmt.Sprintf("%d of %d records are confirmed as stored", stored, total),
+		"stored_records", fmt.Sprint(stored))
+	err.OutcomeUnknown = maybeStored // repeating the whole request may store records twice
+	err.Results = results
+	return err
 }
 
 // outcome sums up what became of a write's pieces.

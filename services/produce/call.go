@@ -50,11 +50,15 @@ const (
 type call struct {
 	s      *Service
 	topic  storage.TopicUID
+	name   string // of the topic
+	strict bool   // every record must be stored, so a blocked range is waited for
 	writes []*write
 	open   int      // writes, and parts of them, without an outcome
 	again  []*write // to be sent again in the next round
 	moved  bool     // some of them were not looked at since they came, or since they wait no longer
 	ways   map[storage.RangeID]way
+
+	topicDeleted bool // a write was refused for that reason
 
 	seeking map[storage.RangeID]bool // whose next segment is looked for
 	seekers sync.WaitGroup
@@ -88,8 +92,11 @@ type found struct {
 	err  error
 }
 
-func newCall(s *Service, topic storage.TopicUID, writes []*write) *call {
-	return &call{s: s, topic: topic, writes: writes, open: len(writes), news: make(chan struct{}, 1), ways: map[storage.RangeID]way{}}
+func newCall(s *Service, t *metadata.Topic, writes []*write, strict bool) *call {
+	return &call{
+		s: s, topic: t.UID, name: t.Name, strict: strict, writes: writes, open: len(writes),
+		news: make(chan struct{}, 1), ways: map[storage.RangeID]way{},
+	}
 }
 
 // run gives every write an outcome, at the latest when ctx ends.
@@ -181,7 +188,7 @@ func (c *call) hear() {
 		case a.err == nil:
 			a.w.at, a.w.known = a.at, a.known
 			c.end(a.w, written, nil)
-		case again(a.err):
+		case c.mayResend(a.err):
 			a.w.err = a.err
 			a.w.data = bytes.Clone(a.w.data) // the next primary stamps it, and this one may still be sending it to its followers
 			c.sendAgain(a.w)
@@ -214,11 +221,9 @@ func (c *call) goOn(f found) {
 		switch {
 		case f.err == nil:
 			return false
-		case errors.Is(f.err, storage.ErrOutcomeUnknown): // of the opening: the batch was given to nobody
-			c.refuse(w, blocked(errors.New(f.err.Error())))
-		case errors.Is(f.err, storage.ErrUnavailable):
+		case errors.Is(f.err, storage.ErrUnavailable) && !c.strict:
 			c.refuse(w, blocked(f.err))
-		case again(f.err):
+		case c.mayResend(f.err):
 			w.err = f.err
 			return false
 		default:
@@ -267,6 +272,7 @@ func (c *call) refuse(w *write, err error) { c.end(w, refused, err) }
 func (c *call) end(w *write, s state, err error) {
 	w.state, w.err = s, err
 	c.open--
+	c.topicDeleted = c.topicDeleted || errors.Is(err, storage.ErrTopicNotFound)
 }
 
 // replace puts parts in the place of a write, each with an outcome of its own. A part that is cut again gives its place to its own parts.

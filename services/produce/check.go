@@ -81,7 +81,7 @@ func fromRecords(t *metadata.Topic, records []*v1.Record, now storage.Time) ([]*
 		}
 		owner := t.RangeAt(at)
 		if owner == nil {
-			return nil, fmt.Errorf("produce to topic %s: %w", t.Name, storage.ErrTopicNotFound)
+			return nil, fmt.Errorf("topic %s has no range for record %d: %w", t.Name, i, storage.ErrStaleRoute)
 		}
 		b := builders[owner.ID]
 		if b == nil {

@@ -10,7 +10,10 @@ package produce
 
 import (
 	"context"
+	"fmt"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -19,14 +22,19 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// deadline is how long a request may take if the caller sets no nearer one.
-const deadline = 10 * time.Second
+const (
+	// deadline is how long a request may take if the caller sets no nearer one.
+	deadline = 10 * time.Second
+	// maxDeadline is how long a request that waits for failovers may take if the caller allows it.
+	maxDeadline = time.Minute
+)
 
 // Topics finds topics.
 type Topics interface {
 	CachedTopic(name string) (*metadata.Topic, bool)
 	Topic(ctx context.Context, name string) (*metadata.Topic, error)
-	CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool)
+	CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic, error)
+	CheckContact(name string) error
 	Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error)
 }
 
@@ -74,17 +82,37 @@ func (s *Service) Produce(ctx context.Context, req *v1.ProduceRequest) (*v1.Prod
 	if err != nil {
 		return nil, err
 	}
-	writes, err := s.check(t, req)
-	if err != nil {
-		return nil, err
+	strict := len(req.GetRecords()) > 0 && !req.GetAllowPartial()
+	limit := deadline
+	at, bounded := ctx.Deadline()
+	if strict && bounded {
+		limit = maxDeadline
 	}
-	if at, ok := ctx.Deadline(); !ok || time.Until(at) > deadline { // a timer of its own for each call shows in the time of small ones
+	if !bounded || time.Until(at) > limit { // a timer of its own for each call shows in the time of small ones
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, deadline)
+		ctx, cancel = context.WithTimeout(ctx, limit)
 		defer cancel()
 	}
-	newCall(s, t.UID, writes).run(ctx)
-	return s.answer(t.UID, writes, began)
+	for {
+		writes, err := s.check(t, req)
+		if err != nil {
+			return nil, err
+		}
+		c := newCall(s, t, writes, strict)
+		if c.run(ctx); !c.topicDeleted {
+			return s.answer(t.UID, writes, strict, began)
+		}
+		// The name came from the cache and may belong to a new topic by now. What
+		// went into the deleted one is gone, so the whole request is repeated.
+		deleted := t.UID
+		if t, err = s.deps.Topics.Topic(ctx, t.Name); err != nil {
+			return nil, err
+		}
+		if t.UID == deleted { // a broker of an older version reports a cache miss this way
+			return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, metadata.ErrNotApplied)
+		}
+		req = proto.CloneOf(req) // the old primary may still be replicating these bytes
+	}
 }
 
 func (s *Service) topic(ctx context.Context, name string) (*metadata.Topic, error) {
@@ -93,6 +121,9 @@ func (s *Service) topic(ctx context.Context, name string) (*metadata.Topic, erro
 	}
 	if err := metadata.ValidTopicName(name); err != nil {
 		return nil, &rpc.Error{Reason: v1.Reason_INVALID_TOPIC_NAME, Text: "topic name", Cause: err}
+	}
+	if err := s.deps.Topics.CheckContact(name); err != nil {
+		return nil, err
 	}
 	return s.deps.Topics.Topic(ctx, name)
 }

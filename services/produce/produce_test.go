@@ -151,10 +151,16 @@ func (w *world) Topic(_ context.Context, name string) (*metadata.Topic, error) {
 	return nil, storage.ErrTopicNotFound
 }
 
+func (w *world) CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic, error) {
+	return w.view().ActiveTopic(uid)
+}
+
 func (w *world) CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool) {
 	t := w.view().TopicByUID(uid)
 	return t, t != nil
 }
+
+func (w *world) CheckContact(string) error { return nil }
 
 func (w *world) Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error) {
 	for {
@@ -573,7 +579,7 @@ func TestPartIsCutAgain(t *testing.T) {
 	inv.Covers(t, "INV-P6", "INV-P9")
 	to := &metadata.Segment{}
 	whole := &write{header: batch.Header{Records: 4}}
-	c := newCall(New(Deps{}), topicUID, []*write{whole})
+	c := newCall(New(Deps{}), &metadata.Topic{}, []*write{whole}, false)
 	low, high := &write{indexes: []int32{0, 2}, to: to}, &write{indexes: []int32{1, 3}}
 	c.replace(whole, []*write{low, high})
 	first, second := &write{indexes: high.places([]uint32{0}), to: to}, &write{indexes: high.places([]uint32{1}), to: to}
@@ -588,7 +594,7 @@ func TestPartIsCutAgain(t *testing.T) {
 	if c.open != 0 {
 		t.Errorf("every part has an answer, and %d are waited for", c.open)
 	}
-	res, err := c.s.answer(topicUID, c.writes, time.Now())
+	res, err := c.s.answer(topicUID, c.writes, false, time.Now())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -655,7 +661,7 @@ func TestUnknownRecordsFailTheCall(t *testing.T) {
 		if test.first == nil {
 			first.state = written
 		}
-		res, err := New(Deps{}).answer(topicUID, []*write{first, second}, time.Now())
+		res, err := New(Deps{}).answer(topicUID, []*write{first, second}, false, time.Now())
 		if (err != nil) != test.fails || len(res.GetResults()) != map[bool]int{true: 0, false: 2}[test.fails] {
 			t.Errorf("%s: %v, %v", name, res, err)
 		}

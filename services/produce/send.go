@@ -7,6 +7,7 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica"
 	"github.com/malachilog/malachi/services/rpc"
@@ -39,8 +40,15 @@ func blocked(why error) error {
 	return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: "the range takes nothing now", Retry: headWait, Cause: why}
 }
 
-// again reports whether a batch of which nothing was appended may succeed by the route that is looked up next: to the range's next segment, or to other ranges.
-func again(err error) bool {
+// mayResend reports whether an error proves that nothing was appended, and the
+// batch may succeed in the range's next segment or in other ranges.
+func (c *call) mayResend(err error) bool {
+	if errors.Is(err, storage.ErrOutcomeUnknown) {
+		return false
+	}
+	if c.strict && errors.Is(err, storage.ErrUnavailable) {
+		return true
+	}
 	for _, e := range []error{storage.ErrFenced, storage.ErrSealed, storage.ErrStaleRoute, storage.ErrStaleBoot, storage.ErrUnknownSegment} {
 		if errors.Is(err, e) {
 			return true
@@ -87,7 +95,7 @@ func (c *call) send(ctx context.Context, w *write) {
 	case err == nil:
 	case errors.Is(err, storage.ErrResplit):
 		c.halve(w)
-	case again(err):
+	case c.mayResend(err):
 		w.err = err
 		c.seek(ctx, r, w, !sure && (errors.Is(err, storage.ErrStaleRoute) || errors.Is(err, storage.ErrUnknownSegment)))
 	default:
@@ -97,9 +105,9 @@ func (c *call) send(ctx context.Context, w *write) {
 
 // route finds the range that owns the first key of a write.
 func (c *call) route(w *write) (*metadata.Topic, *metadata.Range, error) {
-	t, ok := c.s.deps.Topics.CachedTopicByUID(c.topic)
-	if !ok || t.State != metadata.TopicActive {
-		return nil, nil, fmt.Errorf("topic was deleted: %w", storage.ErrTopicNotFound)
+	t, err := c.s.deps.Topics.CachedActiveTopic(c.topic)
+	if err != nil {
+		return nil, nil, err
 	}
 	r := t.RangeAt(w.header.Lowest)
 	if r == nil {
@@ -171,6 +179,11 @@ func (c *call) hand(ctx context.Context, r *metadata.Range, head *metadata.Segme
 // seek has a write sent again once its range may take it: when EnsureHead has found its next segment, or else when its record has changed, or in a little while. The
 // other ranges of the request go on meanwhile.
 func (c *call) seek(ctx context.Context, r *metadata.Range, w *write, ensure bool) {
+	if err := c.s.deps.Topics.CheckContact(c.name); err != nil && !c.strict {
+		c.refuse(w, err) // this broker would not learn of the next segment, and the client can try another
+		return
+	}
+	backOff := errors.Is(w.err, storage.ErrUnavailable) // EnsureHead may return the segment that refused it
 	w.seeks = true
 	c.later(w)
 	if c.seeking[r.ID] {
@@ -181,6 +194,9 @@ func (c *call) seek(ctx context.Context, r *metadata.Range, w *write, ensure boo
 	}
 	c.seeking[r.ID] = true
 	c.seekers.Go(func() {
+		if backOff && pause.For(ctx, headWait) != nil {
+			return
+		}
 		f := found{of: r.ID}
 		select {
 		case c.places <- struct{}{}:
@@ -191,7 +207,10 @@ func (c *call) seek(ctx context.Context, r *metadata.Range, w *write, ensure boo
 		if ensure {
 			f.head, f.err = c.s.deps.Heads.EnsureHead(ctx, c.topic, r.ID)
 		}
-		if !ensure || again(f.err) {
+		if errors.Is(f.err, storage.ErrOutcomeUnknown) { // of opening the segment: the batch was not sent
+			f.err = fmt.Errorf("%s: %w", f.err.Error(), storage.ErrUnavailable)
+		}
+		if !ensure || c.mayResend(f.err) {
 			c.awaitHead(ctx, r)
 		}
 		c.mu.Lock()

@@ -123,7 +123,7 @@ func countFields(data []byte, produce bool) error {
 	if !produce {
 		return fields(data, maxFields, nil)
 	}
-	return fields(data, maxFields+1, func(num protowire.Number, field []byte) error { // the topic, and as many records as a batch may have
+	return fields(data, maxFields+2, func(num protowire.Number, field []byte) error { // topic, allow_partial, and as many records as a batch may have
 		if num != 2 {
 			return nil
 		}

@@ -11,6 +11,7 @@ import (
 
 	"connectrpc.com/connect/v2"
 	"connectrpc.com/connect/v2/connectproto"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -116,6 +117,10 @@ type Error struct {
 	Metadata map[string]string
 	Retry    time.Duration
 	Cause    error
+	// OutcomeUnknown marks the outcome as unknown even if Cause does not.
+	OutcomeUnknown bool
+	// Results, if not nil, is sent as a second error detail.
+	Results *v1.ProduceResponse
 }
 
 func (e *Error) Error() string {
@@ -136,6 +141,44 @@ func Fail(reason v1.Reason, metadata map[string]string, format string, args ...a
 	return &Error{Reason: reason, Text: fmt.Sprintf(format, args...), Metadata: metadata}
 }
 
+// Annotate prefixes the text of an error and adds one metadata entry. The
+// reason and the retry delay are kept.
+func Annotate(err error, prefix, key, value string) *Error {
+	_, _, detail, _ := Describe(err)
+	metadata := map[string]string{key: value}
+	maps.Copy(metadata, detail.GetMetadata())
+	return &Error{
+		Reason: detail.GetReason(), Text: prefix, Metadata: metadata, Retry: detail.GetRetryDelay().AsDuration(), Cause: err,
+	}
+}
+
+// Retryable reports whether clients retry after an error.
+func Retryable(err error) bool {
+	code, _, detail, _ := Describe(err)
+	return code == connect.CodeUnavailable || detail.GetRetryDelay() != nil || detail.GetReason() == v1.Reason_DEADLINE
+}
+
+// maxTrailerResults bounds the results in a gRPC error. They travel in a
+// trailer, and many clients drop the status if trailers exceed 8 KiB.
+const maxTrailerResults = 4 << 10
+
+// attachResults adds the per-record results of a failed Produce to its error.
+func attachResults(ctx context.Context, ce *connect.Error) *connect.Error {
+	own, ok := errors.AsType[*Error](ce)
+	if !ok || own.Results == nil {
+		return ce
+	}
+	info, ok := connect.CallInfoForServerContext(ctx)
+	if ok && info.Protocol != connect.ProtocolNameConnect && proto.Size(own.Results) > maxTrailerResults {
+		return ce
+	}
+	detail, err := connectproto.NewErrorDetail(own.Results)
+	if err != nil { // the status alone is still correct
+		return ce
+	}
+	return ce.WithDetail(detail)
+}
+
 // internalText is all that a client hears of an error that no catalogue entry covers: its own text might say anything.
 const internalText = "internal error; the broker's log has the details"
 
@@ -143,9 +186,13 @@ const internalText = "internal error; the broker's log has the details"
 func Describe(err error) (connect.Code, string, *v1.ErrorDetail, bool) {
 	var own *Error
 	if errors.As(err, &own) {
-		d := &v1.ErrorDetail{Reason: own.Reason, Metadata: own.Metadata, OutcomeUnknown: errors.Is(err, storage.ErrOutcomeUnknown)}
+		d := &v1.ErrorDetail{Reason: own.Reason, Metadata: own.Metadata}
+		d.OutcomeUnknown = own.OutcomeUnknown || errors.Is(err, storage.ErrOutcomeUnknown)
 		if own.Retry > 0 {
 			d.RetryDelay = durationpb.New(own.Retry)
+		}
+		if own.Reason == v1.Reason_INTERNAL {
+			return connect.CodeInternal, internalText, d, false
 		}
 		return codes[own.Reason], storage.Text(own), d, true
 	}

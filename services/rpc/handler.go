@@ -127,7 +127,7 @@ func (d Deps) intercept(budget *budget, next connect.ServerFunc) connect.ServerF
 				} else {
 					d.Logger.DebugContext(ctx, "call refused", "procedure", spec.Procedure, "code", ce.Code().String(), "error", err)
 				}
-				code, err = ce.Code().String(), ce
+				code, err = ce.Code().String(), attachResults(ctx, ce)
 			}
 			if d.Observe != nil {
 				d.Observe(spec.Procedure, code, time.Since(began))

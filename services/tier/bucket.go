@@ -101,31 +101,26 @@ func (s *Service) there(ctx context.Context, url string) (buckets.Opened, error)
 func (s *Service) compare(ctx context.Context, st *root.State, b objectstore.Bucket, moves []root.MoveBucket, out *Moved) ([]root.MoveBucket, error) {
 	used := make([]bool, len(moves))
 	var known []string
-	for _, v := range s.Topics.Vnodes() {
-		all, err := s.deps.ControlPlane.ReadTopics(ctx, v)
-		if err != nil {
-			return nil, err
-		}
-		for _, t := range all {
-			if t.State != metadata.TopicActive {
+	all, err := s.deps.ControlPlane.ReadAll(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for t := range all.Topics() {
+		var there []*metadata.Segment
+		for seg := range topics.Closed(t) {
+			if seg.Object == nil || seg.DeleteTime() != 0 {
 				continue
 			}
-			var there []*metadata.Segment
-			for seg := range topics.Closed(t) {
-				if seg.Object == nil || seg.DeleteTime() != 0 {
-					continue
-				}
-				at := st.Place(seg.Object.Bucket)
-				i := slices.IndexFunc(moves, func(c root.MoveBucket) bool { return st.Place(c.From) == at })
-				if i >= 0 {
-					there, used[i] = append(there, seg), true
-				} else if !slices.Contains(known, at.URL) {
-					known = append(known, at.URL)
-				}
+			at := st.Place(seg.Object.Bucket)
+			i := slices.IndexFunc(moves, func(c root.MoveBucket) bool { return st.Place(c.From) == at })
+			if i >= 0 {
+				there, used[i] = append(there, seg), true
+			} else if !slices.Contains(known, at.URL) {
+				known = append(known, at.URL)
 			}
-			if err := s.look(ctx, b, there, out); err != nil {
-				return nil, fmt.Errorf("objects of topic %s in %s: %w", t.Name, moves[0].To, err)
-			}
+		}
+		if err := s.look(ctx, b, there, out); err != nil {
+			return nil, fmt.Errorf("objects of topic %s in %s: %w", t.Name, moves[0].To, err)
 		}
 	}
 	used[0] = used[0] || st.Claim(st.Place(moves[0].From).URL).Epoch > 0

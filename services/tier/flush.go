@@ -91,8 +91,8 @@ func (s *Service) FlushTo(ctx context.Context, name, cursor string, told func(Le
 			return &UnfinishedError{cursor, fmt.Errorf("flush topic %s: %s%s: %w: %w", name, s.waitsFor(t, left), why, storage.ErrUnavailable, ctx.Err())}
 		case <-time.After(next):
 		}
-		if t = s.Topics.Active(t.UID); t == nil {
-			return fmt.Errorf("flush topic %s: it was deleted: %w", name, storage.ErrTopicNotFound)
+		if t, err = s.Topics.CachedActiveTopic(t.UID); err != nil {
+			return fmt.Errorf("flush topic %s: %w", name, err)
 		}
 	}
 }

@@ -54,6 +54,9 @@ type world struct {
 	policy  tiering.Policy
 	buckets map[string]string // by topic, in place of the policy's
 
+	vnodeDown atomic.Bool // ReadAll fails
+	catchUp   func()      // applies what a linearizable read of root reveals
+
 	mu      sync.Mutex
 	machine *metadata.Machine
 	leader  storage.BrokerID
@@ -302,13 +305,20 @@ func (w *world) Topics(uint32) (out []*metadata.Topic) {
 	return out
 }
 
+func (w *world) CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic, error) {
+	return w.view().ActiveTopic(uid)
+}
+
 func (w *world) CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool) {
 	t := w.view().TopicByUID(uid)
 	return t, t != nil
 }
 
-func (w *world) ReadTopics(_ context.Context, vnode uint32) ([]*metadata.Topic, error) {
-	return w.Topics(vnode), nil
+func (w *world) ReadAll(context.Context) (*metadata.Catalog, error) {
+	if w.vnodeDown.Load() {
+		return nil, storage.ErrUnavailable
+	}
+	return metadata.NewCatalog(w.view())
 }
 
 func (w *world) Topic(_ context.Context, name string) (*metadata.Topic, error) {
@@ -358,7 +368,14 @@ func (w *world) ConsumerGroups(_ uint32, yield func(controlplane.NamedGroup) boo
 	})
 }
 
-func (w *world) ReadState(context.Context) (*root.State, error) { return w.State(), nil }
+func (w *world) ReadState(context.Context) (*root.State, error) {
+	w.do(func() {
+		if w.catchUp != nil {
+			w.catchUp()
+		}
+	})
+	return w.State(), nil
+}
 
 func (w *world) ClaimBucket(_ context.Context, url string, last, next tiering.Claim) error {
 	return w.try(&root.ClaimBucket{URL: url, Last: last, Next: next})

@@ -332,25 +332,6 @@ func (v *View) Tombstone(uid storage.TopicUID) *Tombstone {
 // Len is how many topics are active, and how many deleting.
 func (v *View) Len() (active, deleting int) { return v.st.byName.Len(), v.st.deleting.Len() }
 
-// List returns up to limit active topics by name: those after a name that have the prefix.
-func (v *View) List(prefix, after string, limit int) []*Topic {
-	from := prefix
-	if after >= from {
-		from = after
-	}
-	var out []*Topic
-	v.st.byName.AscendGreaterOrEqual(nameEntry{name: from}, func(e nameEntry) bool {
-		if !strings.HasPrefix(e.name, prefix) || len(out) >= limit {
-			return false
-		}
-		if after == "" || e.name > after {
-			out = append(out, e.topic)
-		}
-		return true
-	})
-	return out
-}
-
 // Topics calls yield for each active topic by name until it returns false.
 func (v *View) Topics(yield func(*Topic) bool) {
 	v.st.byName.Ascend(func(e nameEntry) bool { return yield(e.topic) })

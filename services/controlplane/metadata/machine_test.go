@@ -571,7 +571,7 @@ func TestList(t *testing.T) {
 		limit         int
 		want          string
 	}{{"", "", 10, "a1 a2 a3 b c"}, {"", "a2", 2, "a3 b"}, {"a", "", 2, "a1 a2"}, {"a", "a2", 9, "a3"}, {"a", "b", 9, ""}, {"b", "a", 9, "b"}, {"", "", 0, ""}} {
-		if got := names(v.List(c.prefix, c.after, c.limit)); got != c.want {
+		if got := names((&Catalog{[]*View{v}}).List(c.prefix, c.after, c.limit)); got != c.want {
 			t.Errorf("list prefix %q after %q limit %d: %q, want %q", c.prefix, c.after, c.limit, got, c.want)
 		}
 	}

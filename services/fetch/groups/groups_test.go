@@ -81,6 +81,15 @@ func (c *cluster) CachedTopic(string) (*metadata.Topic, bool) {
 	return c.machine.View().TopicByUID(topic), true
 }
 
+func (c *cluster) CheckContact(string) error { return nil }
+
+func (c *cluster) CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic, error) {
+	if t, ok := c.CachedTopicByUID(uid); ok {
+		return t, nil
+	}
+	return nil, metadata.ErrNotApplied
+}
+
 func (c *cluster) CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool) {
 	return c.machine.View().TopicByUID(uid), true
 }

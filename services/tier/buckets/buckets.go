@@ -44,8 +44,8 @@ func openURL(ctx context.Context, url string, create bool) (Opened, error) {
 // ControlPlane is where claims are recorded, and what says whether a bucket should hold something.
 type ControlPlane interface {
 	claim.ControlPlane
-	// ReadTopics are the topics of a vnode as of everything that was decided before the call.
-	ReadTopics(ctx context.Context, vnode uint32) ([]*metadata.Topic, error)
+	// ReadAll are the topics of a vnode as of everything that was decided before the call.
+	ReadAll(context.Context) (*metadata.Catalog, error)
 }
 
 // Deps are the collaborators of Buckets.
@@ -211,20 +211,14 @@ func (bs *Buckets) make(ctx context.Context, at root.Place) (*Bucket, error) {
 
 // unused refuses to make a new bucket in the place of one that should hold something. Where the metadata cannot be asked now, it may.
 func (bs *Buckets) unused(ctx context.Context, url string) error {
-	vnodes := bs.topics.Vnodes()
-	if len(vnodes) == 0 {
-		return fmt.Errorf("bucket %s is not there, and whether it should be %w", url, errNotAsked)
+	all, err := bs.deps.ControlPlane.ReadAll(ctx)
+	if err != nil {
+		return fmt.Errorf("bucket %s is not there, and whether it should be %w: %w", url, errNotAsked, err)
 	}
-	for _, v := range vnodes {
-		all, err := bs.deps.ControlPlane.ReadTopics(ctx, v)
-		if err != nil {
-			return fmt.Errorf("bucket %s is not there, and whether it should be %w: %w", url, errNotAsked, err)
-		}
-		for _, t := range all {
-			for seg := range topics.Closed(t) {
-				if seg.Object != nil && bs.topics.Place(seg.Object.Bucket).URL == url {
-					return fmt.Errorf("bucket %s is not there, and topic %s has records in it: is its volume mounted, and is it the same folder on all brokers; if it lies elsewhere now, malachi tiering move: %w", url, t.Name, objectstore.ErrNoBucket)
-				}
+	for t := range all.Topics() {
+		for seg := range topics.Closed(t) {
+			if seg.Object != nil && bs.topics.Place(seg.Object.Bucket).URL == url {
+				return fmt.Errorf("bucket %s is not there, and topic %s has records in it: is its volume mounted, and is it the same folder on all brokers; if it lies elsewhere now, malachi tiering move: %w", url, t.Name, objectstore.ErrNoBucket)
 			}
 		}
 	}

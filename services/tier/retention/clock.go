@@ -29,19 +29,13 @@ func (s *Service) correctTimes(ctx context.Context, t *metadata.Topic) (bool, er
 // Jumped makes good that a clock was set ahead by so much after a time, or that a cluster of one was off for so long: nobody can tell one from the other. What was there
 // ages as if neither had been, so that nothing is deleted for it. Errors: storage.ErrUnavailable, storage.ErrOutcomeUnknown; doing it again is safe.
 func (s *Service) Jumped(ctx context.Context, until storage.Time, by time.Duration) error {
-	vnodes := s.topics.Vnodes()
-	if len(vnodes) == 0 {
-		return fmt.Errorf("correct times: no metadata is here yet: %w", storage.ErrUnavailable)
+	all, err := s.deps.ControlPlane.ReadAll(ctx)
+	if err != nil {
+		return fmt.Errorf("correct times: %w", err)
 	}
-	for _, v := range vnodes {
-		all, err := s.deps.ControlPlane.ReadTopics(ctx, v)
-		if err != nil {
-			return err
-		}
-		for _, t := range all {
-			if err := s.shiftTimes(ctx, t, until, by); err != nil && !errors.Is(err, storage.ErrTopicNotFound) {
-				return fmt.Errorf("correct the times of topic %s: %w", t.Name, err)
-			}
+	for t := range all.Topics() {
+		if err := s.shiftTimes(ctx, t, until, by); err != nil && !errors.Is(err, storage.ErrTopicNotFound) {
+			return fmt.Errorf("correct the times of topic %s: %w", t.Name, err)
 		}
 	}
 	return nil

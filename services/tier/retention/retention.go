@@ -11,11 +11,13 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
@@ -25,8 +27,8 @@ import (
 type ControlPlane interface {
 	Tier(context.Context, metadata.TierCommand) (*metadata.Segment, error)
 	UpdateReplicas(context.Context, metadata.UpdateReplicas) (*metadata.Segment, error)
-	// ReadTopics and Topic read behind everything that was decided before the call.
-	ReadTopics(ctx context.Context, vnode uint32) ([]*metadata.Topic, error)
+	ReadAll(context.Context) (*metadata.Catalog, error)
+	ReadState(context.Context) (*root.State, error)
 	Topic(ctx context.Context, name string) (*metadata.Topic, error)
 }
 
@@ -92,7 +94,11 @@ func (s *Service) keep(ctx context.Context, t *metadata.Topic) error {
 			return err // the change brings the next look
 		}
 	}
-	for _, a := range s.topics.Plan(t, true).Actions {
+	t, actions, err := s.planDeletions(ctx, t)
+	if err != nil {
+		return err
+	}
+	for _, a := range actions {
 		if s.topics.Paused() { // there may be many
 			return nil
 		}
@@ -111,6 +117,24 @@ func (s *Service) keep(ctx context.Context, t *metadata.Topic) error {
 		}
 	}
 	return s.makePlace(ctx, t)
+}
+
+// planDeletions returns the actions that are due and the topic that they refer
+// to. A plan that deletes anything is made again after linearizable reads: the
+// policy may have been relaxed, or the topic bound to another one (INV-C15).
+func (s *Service) planDeletions(ctx context.Context, t *metadata.Topic) (*metadata.Topic, []tiering.Action, error) {
+	deletes := func(a tiering.Action) bool { return a.Kind == tiering.Evict || a.Kind == tiering.Advance }
+	if !slices.ContainsFunc(s.topics.Plan(t, true).Actions, deletes) {
+		return t, nil, nil
+	}
+	t, err := s.deps.ControlPlane.Topic(ctx, t.Name)
+	if err == nil {
+		_, err = s.deps.ControlPlane.ReadState(ctx) // also updates the cache that Plan uses
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	return t, s.topics.Plan(t, true).Actions, nil
 }
 
 // propose is a command whose refusal by a newer record is no failure: the next look sees that.

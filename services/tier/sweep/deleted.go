@@ -31,7 +31,10 @@ func (s *Service) RemoveDeleted(ctx context.Context, t *metadata.Topic, start fu
 					break // a restore must find what was deleted there, not miss it
 				}
 				if borrowed == nil {
-					borrowed = s.borrowed()
+					var err error
+					if borrowed, err = s.readBorrowed(ctx); err != nil || s.topics.Paused() {
+						return err
+					}
 				}
 				if borrowed[buckets.Name(seg)] {
 					break
@@ -65,10 +68,20 @@ func (s *Service) deleteObject(ctx context.Context, seg *metadata.Segment) error
 	return objectstore.Erase(ctx, b, []string{s.buckets.Key(seg)})[0]
 }
 
-// borrowed are the names of this cluster's own objects that restored topics read until those have been copied. Whatever else the record says of them, they stay until then.
-func (s *Service) borrowed() map[tiering.Name]bool {
+// readBorrowed returns this cluster's own objects that restored topics still
+// read. They are kept until they have been copied, whatever the metadata of the
+// original topic says. It also refreshes the cached pause flag, so it precedes
+// every deletion from a bucket.
+func (s *Service) readBorrowed(ctx context.Context) (map[tiering.Name]bool, error) {
+	all, err := s.deps.ControlPlane.ReadAll(ctx)
+	if err == nil {
+		_, err = s.deps.ControlPlane.ReadState(ctx)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("find the objects that restored topics read: %w", err)
+	}
 	out := map[tiering.Name]bool{}
-	for t := range s.topics.All() {
+	for t := range all.Topics() {
 		if t.RestoreTime == 0 {
 			continue
 		}
@@ -78,5 +91,5 @@ func (s *Service) borrowed() map[tiering.Name]bool {
 			}
 		}
 	}
-	return out
+	return out, nil
 }

@@ -18,6 +18,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/claim"
 	"github.com/malachilog/malachi/services/tier/topics"
@@ -33,8 +34,10 @@ type Config struct {
 	Grace time.Duration
 }
 
-// ControlPlane forgets segments whose objects are gone.
+// ControlPlane confirms deletions, and forgets segments whose objects are gone.
 type ControlPlane interface {
+	ReadAll(context.Context) (*metadata.Catalog, error)
+	ReadState(context.Context) (*root.State, error)
 	Tier(context.Context, metadata.TierCommand) (*metadata.Segment, error)
 }
 
@@ -141,7 +144,13 @@ func (s *Service) sweepOne(ctx context.Context, url string, dryRun bool) (none R
 			return none, fmt.Errorf("sweep bucket %s: %w", url, err)
 		}
 	}
-	borrowed := s.borrowed()
+	borrowed, err := s.readBorrowed(ctx)
+	if err == nil && !dryRun {
+		err = s.mayDelete()
+	}
+	if err != nil {
+		return none, err
+	}
 	judge := func(n tiering.Name) verdict {
 		if borrowed[n] {
 			return verdict{Live: true}

@@ -23,6 +23,7 @@ type ControlPlane interface {
 	CoordinatorOf(storage.TopicUID) (storage.BrokerID, bool)
 	Topics(vnode uint32) []*metadata.Topic
 	CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool)
+	CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error)
 	// Condemned is the fact by which a name is of nothing that lives, for ever; empty: none is known.
 	Condemned(metadata.Name) (why string, since storage.Time)
 	State() *root.State
@@ -95,10 +96,8 @@ func Closed(t *metadata.Topic) iter.Seq[*metadata.Segment] {
 
 // Active is a topic that lives, or nil.
 func (v *View) Active(uid storage.TopicUID) *metadata.Topic {
-	if t, ok := v.CachedTopicByUID(uid); ok && t.State == metadata.TopicActive {
-		return t
-	}
-	return nil
+	t, _ := v.CachedActiveTopic(uid)
+	return t
 }
 
 // Leads reports whether this broker decides about a topic.

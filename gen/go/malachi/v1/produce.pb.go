@@ -28,7 +28,10 @@ type ProduceRequest struct {
 	// Records, for curl and browsers. The server builds the batches. Either records or batches.
 	Records []*Record `protobuf:"bytes,2,rep,name=records,proto3" json:"records,omitempty"`
 	// Whole batches in Malachi's batch format, for SDKs.
-	Batches       [][]byte `protobuf:"bytes,3,rep,name=batches,proto3" json:"batches,omitempty"`
+	Batches [][]byte `protobuf:"bytes,3,rep,name=batches,proto3" json:"batches,omitempty"`
+	// Succeed if any record is stored, and do not wait for blocked ranges. The caller must then check the `error` of
+	// every result. Requests with `batches` always behave this way.
+	AllowPartial  bool `protobuf:"varint,4,opt,name=allow_partial,json=allowPartial,proto3" json:"allow_partial,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -82,6 +85,13 @@ func (x *ProduceRequest) GetBatches() [][]byte {
 		return x.Batches
 	}
 	return nil
+}
+
+func (x *ProduceRequest) GetAllowPartial() bool {
+	if x != nil {
+		return x.AllowPartial
+	}
+	return false
 }
 
 type ProduceResponse struct {
@@ -591,11 +601,12 @@ var File_malachi_v1_produce_proto protoreflect.FileDescriptor
 const file_malachi_v1_produce_proto_rawDesc = "" +
 	"\n" +
 	"\x18malachi/v1/produce.proto\x12\n" +
-	"malachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\"n\n" +
+	"malachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\"\x93\x01\n" +
 	"\x0eProduceRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n" +
 	"\arecords\x18\x02 \x03(\v2\x12.malachi.v1.RecordR\arecords\x12\x18\n" +
-	"\abatches\x18\x03 \x03(\fR\abatches\"F\n" +
+	"\abatches\x18\x03 \x03(\fR\abatches\x12#\n" +
+	"\rallow_partial\x18\x04 \x01(\bR\fallowPartial\"F\n" +
 	"\x0fProduceResponse\x123\n" +
 	"\aresults\x18\x01 \x03(\v2\x19.malachi.v1.ProduceResultR\aresults\"\xd9\x02\n" +
 	"\rProduceResult\x12!\n" +

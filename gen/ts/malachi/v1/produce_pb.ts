@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/produce.proto.
  */
 export const file_malachi_v1_produce: GenFile = /*@__PURE__*/
-  fileDesc("ChhtYWxhY2hpL3YxL3Byb2R1Y2UucHJvdG8SCm1hbGFjaGkudjEiVQoOUHJvZHVjZVJlcXVlc3QSDQoFdG9waWMYASABKAkSIwoHcmVjb3JkcxgCIAMoCzISLm1hbGFjaGkudjEuUmVjb3JkEg8KB2JhdGNoZXMYAyADKAwiPQoPUHJvZHVjZVJlc3BvbnNlEioKB3Jlc3VsdHMYASADKAsyGS5tYWxhY2hpLnYxLlByb2R1Y2VSZXN1bHQigQIKDVByb2R1Y2VSZXN1bHQSFAoMcmVjb3JkX2NvdW50GAEgASgFEg0KBWluZGV4GAIgASgFEhYKDnJlY29yZF9pbmRleGVzGAMgAygFEicKBWVycm9yGAQgASgLMhgubWFsYWNoaS52MS5Qcm9kdWNlRXJyb3ISLwoLYXBwZW5kX3RpbWUYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhEKCWR1cGxpY2F0ZRgGIAEoCBIOCgZzZXJ2ZXIYByABKAkSJgoFcGFydHMYCCADKAsyFy5tYWxhY2hpLnYxLlByb2R1Y2VQYXJ0Eg4KBnJhbmdlcxgJIAEoBSJ/CgtQcm9kdWNlUGFydBIWCg5yZWNvcmRfaW5kZXhlcxgBIAMoBRInCgVlcnJvchgCIAEoCzIYLm1hbGFjaGkudjEuUHJvZHVjZUVycm9yEi8KC2FwcGVuZF90aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJWCgxQcm9kdWNlRXJyb3ISDAoEY29kZRgBIAEoCRIPCgdtZXNzYWdlGAIgASgJEicKBmRldGFpbBgDIAEoCzIXLm1hbGFjaGkudjEuRXJyb3JEZXRhaWwiIQoQR2V0Um91dGVzUmVxdWVzdBINCgV0b3BpYxgBIAEoCSJwChFHZXRSb3V0ZXNSZXNwb25zZRIRCgl0b3BpY191aWQYASABKAkSIQoGcm91dGVzGAIgAygLMhEubWFsYWNoaS52MS5Sb3V0ZRIUCgxtZXRhX3ZlcnNpb24YAyABKAQSDwoHc2VydmVycxgEIAMoCSIsCgVSb3V0ZRIjCgVzbGljZRgBIAEoCzIULm1hbGFjaGkudjEuS2V5U2xpY2UiKQoIS2V5U2xpY2USDgoGcHJlZml4GAEgASgNEg0KBWRlcHRoGAIgASgNMqMBCg5Qcm9kdWNlU2VydmljZRJCCgdQcm9kdWNlEhoubWFsYWNoaS52MS5Qcm9kdWNlUmVxdWVzdBobLm1hbGFjaGkudjEuUHJvZHVjZVJlc3BvbnNlEk0KCUdldFJvdXRlcxIcLm1hbGFjaGkudjEuR2V0Um91dGVzUmVxdWVzdBodLm1hbGFjaGkudjEuR2V0Um91dGVzUmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChhtYWxhY2hpL3YxL3Byb2R1Y2UucHJvdG8SCm1hbGFjaGkudjEibAoOUHJvZHVjZVJlcXVlc3QSDQoFdG9waWMYASABKAkSIwoHcmVjb3JkcxgCIAMoCzISLm1hbGFjaGkudjEuUmVjb3JkEg8KB2JhdGNoZXMYAyADKAwSFQoNYWxsb3dfcGFydGlhbBgEIAEoCCI9Cg9Qcm9kdWNlUmVzcG9uc2USKgoHcmVzdWx0cxgBIAMoCzIZLm1hbGFjaGkudjEuUHJvZHVjZVJlc3VsdCKBAgoNUHJvZHVjZVJlc3VsdBIUCgxyZWNvcmRfY291bnQYASABKAUSDQoFaW5kZXgYAiABKAUSFgoOcmVjb3JkX2luZGV4ZXMYAyADKAUSJwoFZXJyb3IYBCABKAsyGC5tYWxhY2hpLnYxLlByb2R1Y2VFcnJvchIvCgthcHBlbmRfdGltZRgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASEQoJZHVwbGljYXRlGAYgASgIEg4KBnNlcnZlchgHIAEoCRImCgVwYXJ0cxgIIAMoCzIXLm1hbGFjaGkudjEuUHJvZHVjZVBhcnQSDgoGcmFuZ2VzGAkgASgFIn8KC1Byb2R1Y2VQYXJ0EhYKDnJlY29yZF9pbmRleGVzGAEgAygFEicKBWVycm9yGAIgASgLMhgubWFsYWNoaS52MS5Qcm9kdWNlRXJyb3ISLwoLYXBwZW5kX3RpbWUYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIlYKDFByb2R1Y2VFcnJvchIMCgRjb2RlGAEgASgJEg8KB21lc3NhZ2UYAiABKAkSJwoGZGV0YWlsGAMgASgLMhcubWFsYWNoaS52MS5FcnJvckRldGFpbCIhChBHZXRSb3V0ZXNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJInAKEUdldFJvdXRlc1Jlc3BvbnNlEhEKCXRvcGljX3VpZBgBIAEoCRIhCgZyb3V0ZXMYAiADKAsyES5tYWxhY2hpLnYxLlJvdXRlEhQKDG1ldGFfdmVyc2lvbhgDIAEoBBIPCgdzZXJ2ZXJzGAQgAygJIiwKBVJvdXRlEiMKBXNsaWNlGAEgASgLMhQubWFsYWNoaS52MS5LZXlTbGljZSIpCghLZXlTbGljZRIOCgZwcmVmaXgYASABKA0SDQoFZGVwdGgYAiABKA0yowEKDlByb2R1Y2VTZXJ2aWNlEkIKB1Byb2R1Y2USGi5tYWxhY2hpLnYxLlByb2R1Y2VSZXF1ZXN0GhsubWFsYWNoaS52MS5Qcm9kdWNlUmVzcG9uc2USTQoJR2V0Um91dGVzEhwubWFsYWNoaS52MS5HZXRSb3V0ZXNSZXF1ZXN0Gh0ubWFsYWNoaS52MS5HZXRSb3V0ZXNSZXNwb25zZSIDkAIBQjtaOWdpdGh1Yi5jb20vbWFsYWNoaWxvZy9tYWxhY2hpL2dlbi9nby9tYWxhY2hpL3YxO21hbGFjaGl2MWIGcHJvdG8z", [file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * @generated from message malachi.v1.ProduceRequest
@@ -38,6 +38,14 @@ export type ProduceRequest = Message<"malachi.v1.ProduceRequest"> & {
    * @generated from field: repeated bytes batches = 3;
    */
   batches: Uint8Array[];
+
+  /**
+   * Succeed if any record is stored, and do not wait for blocked ranges. The caller must then check the `error` of
+   * every result. Requests with `batches` always behave this way.
+   *
+   * @generated from field: bool allow_partial = 4;
+   */
+  allowPartial: boolean;
 };
 
 /**
@@ -313,6 +321,10 @@ export const KeySliceSchema: GenMessage<KeySlice> = /*@__PURE__*/
 export const ProduceService: GenService<{
   /**
    * Produce appends records, or batches built by an SDK, to one topic.
+   *
+   * A request with `records` succeeds only if every record is stored. It waits for a failover until its deadline
+   * (default 10 s, at most 60 s). If it fails after the append was attempted, the second error detail is a
+   * ProduceResponse with the result of each record; over gRPC and gRPC-Web that detail is omitted above 4 KiB.
    *
    * @generated from rpc malachi.v1.ProduceService.Produce
    */

@@ -1,0 +1,110 @@
+package controlplane
+
+import (
+	"context"
+	"errors"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/storage"
+)
+
+// The lookups in this file use what this broker has applied, which may be
+// arbitrarily old. They never justify a final error or a deletion; read.go has
+// the ones that do.
+
+// CachedTopic finds a topic by name in what this broker has applied, without a lock, an allocation or a message. False: not known
+// here, which does not mean that there is none; ask Topic.
+func (c *ControlPlane) CachedTopic(name string) (*metadata.Topic, bool) {
+	r := c.routes.Load().find(name)
+	if r == nil {
+		return nil, false
+	}
+	t, outcome := r.view.Load().Topic(name)
+	return t, outcome == metadata.OutcomeOK
+}
+
+// CachedTopicByUID is CachedTopic by uid, over all vnodes. It also finds deleting topics.
+func (c *ControlPlane) CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool) {
+	for _, r := range c.routes.Load().vnodes {
+		if t := r.view.Load().TopicByUID(uid); t != nil {
+			return t, true
+		}
+	}
+	return nil, false
+}
+
+// CachedActiveTopic finds an active topic by uid. Errors: see metadata.View.ActiveTopic.
+func (c *ControlPlane) CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic, error) {
+	if t, ok := c.CachedTopicByUID(uid); ok && t.State == metadata.TopicActive {
+		return t, nil // the append path does not search tombstones
+	}
+	for _, r := range c.routes.Load().vnodes {
+		if t, err := r.view.Load().ActiveTopic(uid); !errors.Is(err, metadata.ErrNotApplied) {
+			return t, err
+		}
+	}
+	return nil, metadata.ErrNotApplied
+}
+
+// Topics are the active topics of one vnode in what this broker has applied, by name.
+func (c *ControlPlane) Topics(vnode uint32) []*metadata.Topic {
+	r := c.routes.Load().vnode(vnode)
+	if r == nil {
+		return nil
+	}
+	v := r.view.Load()
+	active, _ := v.Len()
+	out := make([]*metadata.Topic, 0, active)
+	v.Topics(func(t *metadata.Topic) bool {
+		out = append(out, t)
+		return true
+	})
+	return out
+}
+
+// Deleting are the topics of one vnode that wait for ForgetTopic, in what this broker has applied, by uid.
+func (c *ControlPlane) Deleting(vnode uint32) []*metadata.Topic {
+	r := c.routes.Load().vnode(vnode)
+	if r == nil {
+		return nil
+	}
+	var out []*metadata.Topic
+	r.view.Load().Deleting(func(t *metadata.Topic) bool {
+		out = append(out, t)
+		return true
+	})
+	return out
+}
+
+// Watch begins to collect changes of all topics of this broker's vnodes. The first Take says All. Close it when done.
+func (c *ControlPlane) Watch() *watch.Watcher { return c.changes.Watch() }
+
+// Changed returns a channel that has a token after each change of the topic, until done is called.
+func (c *ControlPlane) Changed(uid storage.TopicUID) (changed <-chan struct{}, done func()) {
+	return c.changes.Wait(uid)
+}
+
+// Await returns the topic as soon as until is true of it in the local view: at once, or after a change. Errors: ctx's; a stop's;
+// storage.ErrTopicNotFound when its deletion is recorded. A topic that is not applied here yet is waited for.
+func (c *ControlPlane) Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error) {
+	ch, done := c.changes.Wait(uid) // before the first look, so that no change falls between
+	defer done()
+	for {
+		if t, ok := c.CachedTopicByUID(uid); ok && until(t) {
+			return t, nil
+		}
+		if _, err := c.CachedActiveTopic(uid); errors.Is(err, storage.ErrTopicNotFound) {
+			return nil, err
+		}
+		select {
+		case <-ch:
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		case <-c.stopped:
+			return nil, c.stopErr
+		case <-c.closed:
+			return nil, storage.ErrClosed
+		}
+	}
+}

@@ -1,0 +1,62 @@
+package controlplane
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/storage"
+)
+
+const (
+	// contactInterval is the time between two probes of a vnode's leader.
+	contactInterval = time.Second
+	// contactElections is how many election timeouts, of at least a second, a
+	// probe may take. An ordinary change of leader fits in.
+	contactElections = 3
+)
+
+// monitorContact probes each vnode with linearizable reads until ctx ends.
+// Knowing a leader proves less: a non-voting replica never forgets its leader,
+// and neither does one whose disk hangs.
+func (c *ControlPlane) monitorContact(ctx context.Context) {
+	var probes sync.WaitGroup
+	defer probes.Wait()
+	probed := map[*vnodeReplica]bool{}
+	for pause.For(ctx, contactInterval) == nil {
+		for _, r := range c.routes.Load().vnodes {
+			if r.started.Load() && !probed[r] {
+				probed[r] = true
+				probes.Go(func() { c.probeLeader(ctx, r) })
+			}
+		}
+	}
+}
+
+func (c *ControlPlane) probeLeader(ctx context.Context, r *vnodeReplica) {
+	for wait := time.Duration(0); pause.For(ctx, wait) == nil; {
+		probe, cancel := context.WithTimeout(ctx, contactElections*max(c.cfg.ElectionTimeout, time.Second))
+		_, err := c.readVnode(probe, r) // clears r.stale
+		cancel()
+		if wait = contactInterval; err == nil || ctx.Err() != nil {
+			continue
+		}
+		wait /= 100
+		if !r.stale.Swap(true) {
+			c.published() // ends the long polls
+		}
+	}
+}
+
+// CheckContact returns storage.ErrUnavailable if this broker has had no contact
+// with the metadata leader of a topic for several seconds. It does not block.
+// Nil bounds the age of the cache; it does not replace a linearizable read.
+func (c *ControlPlane) CheckContact(topic string) error {
+	if r := c.routes.Load().find(topic); r != nil && r.stale.Load() {
+		return fmt.Errorf("this broker has lost contact with the leader of metadata shard %d; retry at another broker: %w",
+			r.vnode, storage.ErrUnavailable)
+	}
+	return nil
+}

@@ -1,0 +1,107 @@
+package metadata
+
+import (
+	"cmp"
+	"fmt"
+	"iter"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/malachilog/malachi/storage"
+)
+
+// ErrNotApplied means that a view has neither the topic nor its deletion. The
+// view may be stale, so the error is retryable: it is a storage.ErrStaleRoute.
+var ErrNotApplied = fmt.Errorf("the topic is not in this broker's metadata yet: %w", storage.ErrStaleRoute)
+
+// ActiveTopic finds an active topic by uid. It is safe on a stale view: it
+// returns storage.ErrTopicNotFound only for a recorded deletion, which is never
+// undone, and ErrNotApplied for any other miss.
+func (v *View) ActiveTopic(uid storage.TopicUID) (*Topic, error) {
+	t := v.st.topic(uid)
+	switch {
+	case t != nil && t.State == TopicActive:
+		return t, nil
+	case t != nil && t.State == TopicDeleting, v.st.dead(uid):
+		return nil, fmt.Errorf("the topic was deleted: %w", storage.ErrTopicNotFound)
+	}
+	return nil, ErrNotApplied
+}
+
+// HasCreated reports whether a CreateTopic with this name and nonce was applied.
+func (v *View) HasCreated(name string, nonce Nonce) bool {
+	return v.st.nonces.Has(nonceEntry{name: name, nonce: nonce})
+}
+
+// Catalog holds every topic of the cluster, from linearizable reads. Code that
+// concludes "no topic uses this" takes a Catalog, which cached lookups never
+// return.
+type Catalog struct {
+	views []*View // by vnode id
+}
+
+// NewCatalog combines fresh views, ordered by vnode id. It returns
+// storage.ErrUnavailable unless the arcs that they own cover the ring.
+func NewCatalog(views ...*View) (*Catalog, error) {
+	var arcs []Arc
+	for _, v := range views {
+		arcs = append(arcs, v.Arcs()...)
+	}
+	slices.SortFunc(arcs, func(a, b Arc) int { return cmp.Compare(a.First, b.First) })
+	uncovered := uint64(0)
+	for _, arc := range arcs {
+		if arc.First > uncovered {
+			break
+		}
+		if arc.Last == math.MaxUint64 {
+			return &Catalog{views}, nil
+		}
+		uncovered = max(uncovered, arc.Last+1)
+	}
+	return nil, fmt.Errorf("no metadata shard owns hash %#x yet: %w", uncovered, storage.ErrUnavailable)
+}
+
+// owns reports whether view i decides about a name. Where arcs overlap, the
+// vnode with the higher id does.
+func (c *Catalog) owns(i int, name string) bool {
+	hash := HashName(name)
+	return !slices.ContainsFunc(c.views[i+1:], func(v *View) bool {
+		return slices.ContainsFunc(v.Arcs(), func(a Arc) bool { return a.Holds(hash) })
+	})
+}
+
+// Topics yields the topics that are active or being imported.
+func (c *Catalog) Topics() iter.Seq[*Topic] {
+	return func(yield func(*Topic) bool) {
+		more := true
+		for i := 0; more && i < len(c.views); i++ {
+			c.views[i].st.byUID.Ascend(func(e uidEntry) bool {
+				if e.topic.State != TopicDeleting && c.owns(i, e.topic.Name) {
+					more = yield(e.topic)
+				}
+				return more
+			})
+		}
+	}
+}
+
+// List returns, by name, up to limit active topics that have a prefix and sort
+// after a name.
+func (c *Catalog) List(prefix, after string, limit int) []*Topic {
+	var topics []*Topic
+	for i, v := range c.views {
+		full := len(topics) + limit
+		v.st.byName.AscendGreaterOrEqual(nameEntry{name: max(prefix, after)}, func(e nameEntry) bool {
+			if !strings.HasPrefix(e.name, prefix) {
+				return false
+			}
+			if e.name != after && c.owns(i, e.name) {
+				topics = append(topics, e.topic)
+			}
+			return len(topics) < full
+		})
+	}
+	slices.SortFunc(topics, func(a, b *Topic) int { return strings.Compare(a.Name, b.Name) })
+	return topics[:min(limit, len(topics))]
+}

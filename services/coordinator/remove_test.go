@@ -1,0 +1,41 @@
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/storage"
+)
+
+func TestDeletedTopicIsFencedBelowItsQuorum(t *testing.T) {
+	inv.Covers(t, "INV-P11")
+	for _, c := range []struct {
+		quorum int
+		hung   []storage.BrokerID
+		want   error
+	}{
+		{2, nil, nil},
+		{2, []storage.BrokerID{brokerC}, nil},
+		{2, []storage.BrokerID{brokerB, brokerC}, storage.ErrUnavailable},
+		{3, []storage.BrokerID{brokerB, brokerC}, nil},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			w := newWorld(t, brokerA, brokerB, brokerC)
+			topic := w.topic("orders")
+			w.open(topic, c.quorum, brokerC, brokerB, brokerA)
+			for _, b := range c.hung {
+				w.brokers[b].hangs = true
+			}
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			err := New(Config{Self: brokerA}, w.deps()).FenceTopic(ctx, w.now(topic.UID))
+			if !errors.Is(err, c.want) || err == nil && 3-w.fences() >= c.quorum {
+				t.Errorf("%+v: %d fences, %v", c, w.fences(), err)
+			}
+		})
+	}
+}

@@ -1,0 +1,146 @@
+package fetch
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/frontier"
+)
+
+// A cursor may come from a broker whose metadata is newer than this one's. The
+// cache is therefore enough to accept a cursor, and never enough to refuse one
+// (INV-C15).
+
+// begin finds the topic and the position to read from.
+func (s *Service) begin(
+	ctx context.Context, name, cursor string, start *v1.StartPosition,
+) (t *metadata.Topic, f frontier.Frontier, err error) {
+	if t, ok := s.deps.Topics.CachedTopic(name); ok && cursor != "" {
+		if f, err = parseCursor(t, cursor); err == nil {
+			return t, f, nil
+		}
+	}
+	if err := metadata.ValidTopicName(name); err != nil {
+		return nil, f, &rpc.Error{Reason: v1.Reason_INVALID_TOPIC_NAME, Text: "topic name", Cause: err}
+	}
+	// A start position needs the read too: the cache may hold a deleted topic of this name.
+	if t, err = s.readTopic(ctx, name); err != nil {
+		return nil, f, err
+	}
+	if cursor == "" {
+		f, err = s.place(ctx, t, start)
+		return t, f, err
+	}
+	f, err = parseCursor(t, cursor)
+	return t, f, badCursor(err)
+}
+
+func parseCursor(t *metadata.Topic, token string) (frontier.Frontier, error) {
+	f, err := frontier.Parse(token, t.UID)
+	if err != nil {
+		return f, err
+	}
+	f.Join()
+	err = f.Fit(metadata.Lineage{Topic: t})
+	return f, err
+}
+
+// readTopic is a linearizable read that fails immediately on an isolated broker.
+func (s *Service) readTopic(ctx context.Context, name string) (*metadata.Topic, error) {
+	if err := s.deps.Topics.CheckContact(name); err != nil {
+		return nil, err
+	}
+	return s.deps.Topics.Topic(ctx, name)
+}
+
+// rereadTopic is readTopic for the same topic, not for a later one with its name.
+func (s *Service) rereadTopic(ctx context.Context, t *metadata.Topic) (*metadata.Topic, error) {
+	fresh, err := s.readTopic(ctx, t.Name)
+	if err == nil && fresh.UID != t.UID {
+		return nil, fmt.Errorf("topic %s was deleted: %w", t.Name, storage.ErrTopicNotFound)
+	}
+	return fresh, err
+}
+
+// confirmFailure runs attempt on a cached topic. A final error stands only if
+// the topic proves to be current; otherwise attempt runs again on the current
+// one. It returns the topic that it used last.
+func (s *Service) confirmFailure(
+	ctx context.Context, cached *metadata.Topic, attempt func(*metadata.Topic) error,
+) (*metadata.Topic, error) {
+	failure := attempt(cached)
+	if failure == nil || rpc.Retryable(failure) {
+		return cached, failure
+	}
+	fresh, err := s.rereadTopic(ctx, cached)
+	if err != nil {
+		return nil, err
+	}
+	if fresh.MetaVersion == cached.MetaVersion {
+		return fresh, failure
+	}
+	return fresh, attempt(fresh)
+}
+
+// readEnd returns the end of a range, confirmed by a quorum of its replicas.
+func (s *Service) readEnd(ctx context.Context, r *metadata.Range) (storage.End, error) {
+	if r.Open == nil {
+		return r.SealedEnd, nil
+	}
+	end, err := s.deps.Replicas.Latest(ctx, r.Open)
+	return end, s.blocked(r, err)
+}
+
+// checkEnd judges position p of f, at which nothing could be read. The end that
+// was seen may be from the cache or from a deposed primary, so it is read again
+// before the position is refused.
+func (s *Service) checkEnd(
+	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, p *frontier.Position, seen storage.End,
+) error {
+	if storage.EndBefore(p.Offset) <= seen {
+		return nil
+	}
+	t, err := s.rereadTopic(ctx, t)
+	if err != nil {
+		return err
+	}
+	r := t.Range(p.Range)
+	if r == nil {
+		return metadata.ErrNotApplied
+	}
+	end, err := s.readEnd(ctx, r)
+	if err != nil {
+		return err
+	}
+	if storage.EndBefore(p.Offset) <= end || r.Restored {
+		return s.blocked(r, storage.ErrStaleRoute) // the next attempt has the new metadata
+	}
+	nearest := frontier.Frontier{Topic: t.UID, Positions: slices.Clone(f.Positions)}
+	nearest.Positions[slices.Index(f.Positions, *p)].Offset = end.Next()
+	return badCursor(&frontier.BeyondEndError{Position: *p, End: end, Nearest: nearest})
+}
+
+func badCursor(err error) error {
+	var beyond *frontier.BeyondEndError
+	switch {
+	case err == nil:
+		return nil
+	case errors.As(err, &beyond):
+		near, tokenErr := beyond.Nearest.Token()
+		if tokenErr != nil {
+			return tokenErr
+		}
+		return &rpc.Error{Reason: v1.Reason_BEYOND_END, Text: "fetch", Cause: err, Metadata: map[string]string{"nearest_cursor": near}}
+	case errors.Is(err, frontier.ErrUnknownRange):
+		return &rpc.Error{Reason: v1.Reason_UNKNOWN_RANGE, Text: "fetch", Cause: err}
+	case errors.Is(err, storage.ErrTooLarge):
+		return &rpc.Error{Reason: v1.Reason_LIMIT_EXCEEDED, Text: "fetch", Cause: err, Metadata: map[string]string{"limit": "cursor_bytes", "limit_bytes": fmt.Sprint(storage.MaxCursorBytes)}}
+	}
+	return &rpc.Error{Reason: v1.Reason_INVALID_CURSOR, Text: "fetch", Cause: err}
+}
