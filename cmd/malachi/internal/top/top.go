@@ -55,19 +55,23 @@ func New(std terminal.Streams) *cobra.Command {
 		if rounds == 0 && !live {
 			rounds = 1
 		}
-		before, err := look(cmd.Context(), s)
+		before, err := look(cmd.Context(), s, 0)
 		for n := 0; err == nil && (rounds == 0 || n < rounds); n++ {
 			select {
 			case <-cmd.Context().Done():
 				return exit.ErrInterrupted
 			case <-time.After(every):
 			}
-			var now *sample
-			if now, err = look(cmd.Context(), s); err != nil {
-				break
+			now, failure := look(cmd.Context(), s, len(before.brokers)-1)
+			switch {
+			case failure == nil:
+				err = show(std, out.Value, live, now.since(before, rows))
+				before = now
+			case n+1 == rounds || cmd.Context().Err() != nil:
+				err = failure
+			default:
+				terminal.Say(std.Err, "malachi: no sample at %s: %s", time.Now().Format(time.TimeOnly), exit.Message(failure))
 			}
-			err = show(std, out.Value, live, now.since(before, rows))
-			before = now
 		}
 		if cmd.Context().Err() != nil {
 			return exit.ErrInterrupted
@@ -98,6 +102,8 @@ type View struct {
 	// ToBucketBytes are closed and not in their bucket yet; the oldest acknowledged byte of which that is true is so old.
 	ToBucketBytes   float64 `json:"toBucketBytes"`
 	ToBucketSeconds float64 `json:"toBucketSeconds"`
+	// Problems say what is wrong with the cluster, and which figures are therefore incomplete.
+	Problems []string `json:"problems,omitempty"`
 }
 
 // Broker is one that is on record; Missing says why it has no figures.
@@ -128,9 +134,10 @@ type Group struct {
 
 // sample is what all brokers told.
 type sample struct {
-	brokers []*v1.Broker
-	of      map[string]told // by broker
-	missing map[string]string
+	brokers  []*v1.Broker
+	of       map[string]told // by broker
+	missing  map[string]string
+	replicas *v1.Copies
 }
 
 // told is what one broker told, and when: one that hangs must not make the rates of the others wrong.
@@ -145,14 +152,22 @@ const (
 	patience = 5 * time.Second
 )
 
-func look(ctx context.Context, s *session.Session) (*sample, error) {
-	st, err := session.Ask(ctx, s, "top", malachiv1connect.AdminServiceClient.GetClusterStatus, &v1.GetClusterStatusRequest{})
+func look(ctx context.Context, s *session.Session, retries int) (*sample, error) {
+	readStatus := func() (*v1.GetClusterStatusResponse, error) {
+		return session.Ask(ctx, s, "top", malachiv1connect.AdminServiceClient.GetClusterStatus, &v1.GetClusterStatusRequest{})
+	}
+	st, err := readStatus()
+	for ; err != nil && retries > 0 && ctx.Err() == nil; retries-- { // the client moves on to the next broker
+		st, err = readStatus()
+	}
 	if err != nil {
 		return nil, err
 	}
-	return ask(ctx, st.GetBrokers(), func(ctx context.Context, b *v1.Broker) ([]byte, error) {
+	now := ask(ctx, st.GetBrokers(), func(ctx context.Context, b *v1.Broker) ([]byte, error) {
 		return s.Operations(ctx, b.GetAddresses()["ops"], "/metrics", 64<<20)
-	}), nil
+	})
+	now.replicas = st.GetCopies()
+	return now, nil
 }
 
 // ask reads the metrics of all brokers that are there, side by side.
@@ -192,7 +207,7 @@ func ask(ctx context.Context, brokers []*v1.Broker, metrics func(context.Context
 
 // since is what has happened since an earlier look.
 func (s *sample) since(before *sample, rows int) View {
-	var out View
+	out := View{Problems: s.listProblems()}
 	topics, groups := map[string]*Topic{}, map[[2]string]*Group{}
 	for _, b := range s.brokers {
 		now, was := s.of[b.GetId()].series, before.of[b.GetId()].series
@@ -208,7 +223,7 @@ func (s *sample) since(before *sample, rows int) View {
 			return Flow{rate(what+"_records_total", labels...), rate(what+"_bytes_total", labels...)}
 		}
 		out.Brokers = append(out.Brokers, Broker{
-			ID: b.GetId(), State: cmp.Or(b.GetState(), "away"), DiskFree: now[id("malachi_disk_free_bytes")].value, Written: flow("malachi_produce", "outcome", "ok"), Read: flow("malachi_fetch"),
+			ID: b.GetId(), State: s.stateOf(b), DiskFree: now[id("malachi_disk_free_bytes")].value, Written: flow("malachi_produce", "outcome", "ok"), Read: flow("malachi_fetch"),
 			Primaries: now[id("malachi_segments_serving")].value, Missing: s.missing[b.GetId()],
 		})
 		out.ToBucketBytes = max(out.ToBucketBytes, now[id("malachi_tier_waiting_bytes")].value) // each broker tells of all topics
@@ -267,14 +282,20 @@ func show(std terminal.Streams, format string, live bool, v View) error {
 		row("BROKER", "STATE", "WRITTEN", "READ", "PRIMARIES", "DISK FREE")
 		for _, b := range v.Brokers {
 			if b.Missing != "" {
-				row(b.ID, b.State, b.Missing)
+				row(b.ID, b.State, "", "", "", "")
 				continue
 			}
 			row(b.ID, b.State, b.Written, b.Read, b.Primaries, terminal.Size(uint64(b.DiskFree)))
 		}
+		if len(v.Problems) > 0 {
+			row(" ")
+		}
+		for _, problem := range v.Problems {
+			row("PROBLEM: " + problem)
+		}
 		if len(v.Topics) > 0 {
 			row(" ")
-			row("TOPIC", "", "WRITTEN", "READ")
+			row("TOPIC", " ", "WRITTEN", "READ")
 		}
 		for _, t := range v.Topics {
 			row(t.Name, " ", t.Written, t.Read)

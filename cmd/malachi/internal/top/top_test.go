@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
@@ -80,4 +81,21 @@ func TestOneHangs(t *testing.T) {
 			t.Errorf("%+v", got)
 		}
 	})
+}
+
+func TestProblemsAreShown(t *testing.T) {
+	s := sampled(t, time.Now(), map[string]string{
+		"a": "malachi_ready_ratio 0\nmalachi_metadata_leaderless 4\nmalachi_ranges_blocked 2\n",
+	})
+	s.missing["b"] = "it is away"
+	s.replicas = &v1.Copies{ShortSegments: 14, ShortOpen: 32}
+	var out strings.Builder
+	if err := show(terminal.Streams{Out: &out}, "table", false, s.since(s, 10)); err != nil {
+		t.Fatal(err)
+	}
+	for _, want := range []string{"not_ready", "4 metadata shards", "2 ranges blocked", "14 sealed and 32 open", "b: it is away", "unknown"} {
+		if !strings.Contains(out.String(), want) {
+			t.Errorf("no %q in:\n%s", want, &out)
+		}
+	}
 }

@@ -1,0 +1,49 @@
+package top
+
+import (
+	"cmp"
+	"fmt"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+// stateOf is a broker's state. One that fails /readyz is not serving, whatever its disk does.
+func (s *sample) stateOf(b *v1.Broker) string {
+	ready, known := s.of[b.GetId()].series[id("malachi_ready_ratio")]
+	if known && ready.value == 0 && b.GetState() == "serving" {
+		return "not_ready"
+	}
+	return cmp.Or(b.GetState(), "away")
+}
+
+// listProblems describes what is wrong in a sample.
+func (s *sample) listProblems() (problems []string) {
+	add := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
+	blocked := 0
+	incomplete := len(s.missing) > 0
+	for _, b := range s.brokers {
+		metrics := s.of[b.GetId()].series
+		if why := s.missing[b.GetId()]; why != "" {
+			add("broker %s: %s", b.GetId(), why)
+		}
+		for _, why := range b.GetWaits() {
+			add("broker %s: %s", b.GetId(), why)
+		}
+		if n := int(metrics[id("malachi_metadata_leaderless")].value); n > 0 {
+			add("broker %s reaches no leader of %s", b.GetId(), terminal.Count(n, "metadata shard"))
+			incomplete = true
+		}
+		blocked += int(metrics[id("malachi_ranges_blocked")].value)
+	}
+	if blocked > 0 {
+		add("%s blocked: see malachi range list --blocked", terminal.Count(blocked, "range"))
+	}
+	if sealed, open := s.replicas.GetShortSegments(), s.replicas.GetShortOpen(); sealed+open > 0 {
+		add("%d sealed and %d open segments are under-replicated", sealed, open)
+	}
+	if incomplete {
+		add("the lag of consumer groups that are not listed is unknown")
+	}
+	return problems
+}
