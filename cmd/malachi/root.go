@@ -61,6 +61,7 @@ func newRoot(std terminal.Streams) *cobra.Command {
 	root.PersistentFlags().String("server", "", "base URL or host:port of a broker, or several with commas between them (default $MALACHI_SERVER, else "+session.DefaultServer+")")
 	root.PersistentFlags().String("profile", "", "a cluster by the `NAME` that malachi profile set has given it (default $MALACHI_PROFILE, else the one in use)")
 	root.PersistentFlags().String("tls-ca", "", "PEM `FILE` with the authorities of the brokers' certificates (default $MALACHI_TLS_CA, else this machine's)")
+	root.PersistentFlags().Bool("no-discovery", false, "use only the brokers of --server, not the addresses that they advertise")
 	root.AddCommand(server.Commands(std, version)...)
 	root.AddCommand(records.Commands(std)...)
 	root.AddCommand(admin.Commands(std)...)
@@ -105,6 +106,14 @@ func helpTopic(cmd *cobra.Command, args []string) error {
 	return flags.Subcommand(found, rest)
 }
 
+// kafkaFlags maps flags of Kafka's tools and rpk to their equivalents.
+var kafkaFlags = map[string]string{
+	"partitions":       "--ranges of malachi topic create or update",
+	"brokers":          "--server",
+	"bootstrap-server": "--server",
+	"from-beginning":   "--from earliest of malachi consume",
+}
+
 // flagError is the error of a flag that does not exist or does not parse.
 func flagError(cmd *cobra.Command, err error) error {
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
@@ -114,6 +123,9 @@ func flagError(cmd *cobra.Command, err error) error {
 	var names []string
 	cmd.Flags().VisitAll(func(f *pflag.Flag) { names = append(names, "--"+f.Name) })
 	name := unknown.GetSpecifiedName()
+	if use := kafkaFlags[name]; use != "" {
+		return exit.Usage("%s has no flag --%s; use %s", cmd.CommandPath(), name, use)
+	}
 	if len(name) == 1 { // nearness means nothing for one letter
 		return exit.Usage("%s has no flag -%s; see %s --help", cmd.CommandPath(), name, cmd.CommandPath())
 	}

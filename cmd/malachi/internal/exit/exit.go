@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"net"
 	"strings"
 
 	"connectrpc.com/connect/v2"
@@ -179,8 +178,8 @@ var hints = map[v1.Reason]string{
 
 // Error is one line that says what happened and what to do.
 func (e *callError) Error() string {
-	if op, ok := errors.AsType[*net.OpError](e.err); ok && op.Op == "dial" {
-		return fmt.Sprintf("no broker answers at %s: start one with malachi dev, or name another with --server (%v)", e.server, op.Err)
+	if text := describeConnectFailure(e.server, e.err); text != "" {
+		return text
 	}
 	for _, security := range []struct {
 		err  error
@@ -210,7 +209,9 @@ func (e *callError) Error() string {
 		s += " (" + reason.String() + ")"
 	case e.err.Code == connect.CodeDeadlineExceeded:
 		s = fmt.Sprintf("the broker at %s did not answer in time: %s", e.server, s)
-	case e.err.Unwrap() == nil: // not about the connection
+	case e.err.Code == connect.CodeUnimplemented:
+		s = fmt.Sprintf("%s: is %s the API port (default 4040) of a Malachi broker that has this call?", s, e.server)
+	case e.err.Unwrap() == nil, e.err.Code == connect.CodePermissionDenied: // not about the connection
 	default:
 		s = fmt.Sprintf("%s: is there a Malachi broker at %s? (%s)", s, e.server, e.err.Code)
 	}

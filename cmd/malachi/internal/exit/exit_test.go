@@ -5,6 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"net"
+	"strings"
+	"syscall"
 	"testing"
 
 	"connectrpc.com/connect/v2"
@@ -37,6 +40,22 @@ func TestExitCodes(t *testing.T) {
 			if got := Code(err); got != want {
 				t.Errorf("%v: exit %d, want %d", err, got, want)
 			}
+		}
+	}
+}
+
+func TestConnectionErrorsNameTheirCause(t *testing.T) {
+	for want, cause := range map[string]error{
+		"malachi dev":         &net.OpError{Op: "dial", Addr: &net.TCPAddr{IP: net.IPv6loopback}, Err: syscall.ECONNREFUSED},
+		"api setting":         &net.OpError{Op: "dial", Addr: &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)}, Err: syscall.ECONNREFUSED},
+		"cannot resolve":      &net.OpError{Op: "dial", Err: &net.DNSError{IsNotFound: true}},
+		"firewall":            &net.OpError{Op: "dial", Err: syscall.EHOSTUNREACH},
+		"limit of open files": &net.OpError{Op: "dial", Err: syscall.EMFILE},
+		"NO_PROXY":            &net.OpError{Op: "proxyconnect", Err: syscall.ECONNREFUSED},
+		"another cluster":     client.ErrWrongCluster,
+	} {
+		if got := Message(Failed(t.Context(), "http://a:1", "list", cause)); !strings.Contains(got, want) {
+			t.Errorf("%q lacks %q", got, want)
 		}
 	}
 }

@@ -1,6 +1,7 @@
 package flags
 
 import (
+	"cmp"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -25,11 +26,23 @@ func Subcommand(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return nil
 	}
-	if c := meant(cmd, args[0]); c != nil {
+	if c := cmp.Or(meant(cmd, args[0]), findHabit(cmd, args[0])); c != nil {
 		return exit.Usage("%s has no command %q; did you mean %s?", cmd.CommandPath(), args[0], c.CommandPath())
 	}
 	names := commandNames(cmd)
 	return exit.Usage("%s has no command %q%s", cmd.CommandPath(), args[0], DidYouMean(args[0], names, "it has "+strings.Join(names, ", ")))
+}
+
+// findHabit returns the command that users of rpk mean by a word after cmd, or nil.
+func findHabit(cmd *cobra.Command, word string) *cobra.Command {
+	path := map[string][]string{
+		"topic consume": {"consume"}, "topic produce": {"produce"},
+		"cluster info": {"cluster", "status"}, "cluster health": {"cluster", "status"},
+	}[cmd.Name()+" "+word]
+	if found, _, err := cmd.Root().Find(path); err == nil && path != nil {
+		return found
+	}
+	return nil
 }
 
 func commandNames(cmd *cobra.Command) (names []string) {

@@ -11,6 +11,9 @@ import (
 	"golang.org/x/text/transform"
 )
 
+// notUTF8 describes a line of text in a legacy encoding.
+const notUTF8 = "it is not UTF-8: convert the file, such as with iconv -f WINDOWS-1252 -t UTF-8"
+
 // encodingError is a fault of a whole file: its other lines are no better than the first.
 type encodingError struct{ error }
 

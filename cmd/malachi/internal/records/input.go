@@ -3,11 +3,12 @@ package records
 import (
 	"bytes"
 	"encoding/json"
+	"encoding/json/jsontext"
 	"errors"
 	"math/big"
 	"slices"
-	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
@@ -65,6 +66,9 @@ func (in *input) record(line []byte) (client.Record, error) {
 
 // whole reads a malachi.v1.Record, as recordJSON writes it.
 func (in *input) whole(line []byte) (client.Record, error) {
+	if !utf8.Valid(line) {
+		return client.Record{}, exit.Usage("%s", notUTF8)
+	}
 	b, err := rpc.ParseRecord(line, storage.Time(time.Now().UnixNano()))
 	if err != nil {
 		return client.Record{}, exit.Usage("it is no record in JSON, as consume -o json writes it: %w", err)
@@ -82,19 +86,20 @@ func jsonField(object []byte, path string) ([]byte, error) {
 	if !bytes.HasPrefix(bytes.TrimSpace(object), []byte("{")) || !json.Valid(object) {
 		return nil, exit.Usage("it is not a whole JSON object: write one a line (jq -c '.[]' does that to a list)")
 	}
-	at := json.RawMessage(object)
-	for name := range strings.SplitSeq(path, ".") {
-		var fields map[string]json.RawMessage
-		if err := json.Unmarshal(at, &fields); err != nil || fields[name] == nil {
-			return nil, exit.Usage("it has no field %s for the key", path)
-		}
-		at = fields[name]
+	at := findField(object, path)
+	if !utf8.Valid(at) || at == nil && !utf8.Valid(object) {
+		return nil, exit.Usage("%s", notUTF8)
 	}
-	var text string
+	if at == nil {
+		return nil, exit.Usage("it has no field %s for the key", path)
+	}
 	switch at[0] {
 	case '"':
-		err := json.Unmarshal(at, &text)
-		return []byte(text), err
+		key, err := jsontext.AppendUnquote([]byte{}, at)
+		if err != nil { // replacing half a character would make different keys equal
+			return nil, exit.Usage("its field %s is not valid Unicode: %w", path, err)
+		}
+		return key, nil
 	case '{', '[', 'n':
 		return nil, exit.Usage("its field %s is no text, number or truth value for a key: %.40q", path, at)
 	}
@@ -103,4 +108,22 @@ func jsonField(object []byte, path string) ([]byte, error) {
 		return n.Num().Append(nil, 10), nil
 	}
 	return at, nil
+}
+
+// findField returns the value at a dotted path, or nil. A dot may also be part
+// of a name, as in "service.name"; a nested field takes precedence.
+func findField(object []byte, path string) []byte {
+	var fields map[string]json.RawMessage
+	if json.Unmarshal(object, &fields) != nil {
+		return nil
+	}
+	for i, c := range path {
+		if c != '.' {
+			continue
+		}
+		if value := findField(fields[path[:i]], path[i+1:]); value != nil {
+			return value
+		}
+	}
+	return fields[path]
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"unicode/utf8"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
@@ -79,6 +80,8 @@ func (l *lines) read() ([]byte, error) {
 			return nil, fmt.Errorf("read: %w", err)
 		case l.over: // the rest of a line that was refused
 			l.over = more
+		case l.n == 1 && err != nil && (!more || len(l.buf)+len(part) > l.most) && l.switchToCR(part):
+			l.buf = l.buf[:0]
 		case len(l.buf)+len(part) > l.most:
 			l.over = more
 			return nil, fmt.Errorf("it is longer than %d bytes, the most that it may have: %w", l.most-lineSlack, storage.ErrTooLarge)
@@ -97,6 +100,38 @@ func (l *lines) read() ([]byte, error) {
 			return text, nil
 		}
 	}
+}
+
+// switchToCR is called when the input has no newline up to its end or the limit
+// of a line. If it is text with carriage returns, those end its lines, and it is
+// read again.
+func (l *lines) switchToCR(part []byte) bool {
+	head := slices.Concat(l.buf, part)
+	if l.raw || !bytes.Contains(bytes.TrimSuffix(head, []byte("\r")), []byte("\r")) || isBinary(head) {
+		return false
+	}
+	l.r = bufio.NewReaderSize(&crLines{r: io.MultiReader(bytes.NewReader(head), l.r)}, lineBuffer)
+	return true
+}
+
+// crLines turns CR and CRLF into LF.
+type crLines struct {
+	r       io.Reader
+	afterCR bool
+}
+
+func (c *crLines) Read(p []byte) (int, error) {
+	n, err := c.r.Read(p)
+	out := p[:0]
+	for _, b := range p[:n] {
+		if b == '\r' {
+			out = append(out, '\n')
+		} else if b != '\n' || !c.afterCR {
+			out = append(out, b)
+		}
+		c.afterCR = b == '\r'
+	}
+	return len(out), err
 }
 
 // clean takes off what is no content: the newline, and, of text, a carriage return before it and a byte order mark, which files that were put together

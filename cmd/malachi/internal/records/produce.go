@@ -52,7 +52,8 @@ func newProduce(std terminal.Streams) *cobra.Command {
 		SuggestFor:        []string{"write", "publish", "pub", "send", "push", "put", "append", "import", "load"},
 		Short:             "Write lines as records",
 		Long: "Write the lines of stdin or of a file as records, one each. Text is stored as UTF-8 without byte order marks and line ends, also if it was\n" +
-			"saved as UTF-16 or on Windows. --raw stores every byte between newlines. An empty line becomes an empty value; with --key-sep,\n" +
+			"saved as UTF-16 or with CRLF or CR line ends. Other encodings, such as Windows-1252, are stored unchanged with a warning.\n" +
+			"--raw stores every byte between newlines. An empty line becomes an empty value; with --key-sep,\n" +
 			"--key-field and --input json it is left out.\n\n" +
 			"--input json takes what consume -o json writes, with keys, headers and times.\n\n" +
 			"Records keep their order within each range of the topic. Those without a key all go to one range, so that a file stays in order.\n" +
@@ -180,6 +181,7 @@ type job struct {
 	input   *input
 	lines   *lines
 	skip    bool // lines that can't be stored
+	warned  bool // of a line that is not UTF-8
 	tell    io.Writer
 	typed   bool                    // the input, by a person: progress would be written over it
 	stop    context.CancelCauseFunc // ends the reading
@@ -252,6 +254,7 @@ func (j *job) pump(ctx context.Context) {
 			r, err = j.input.record(line)
 		}
 		if err == nil {
+			j.warnOfEncoding(line)
 			err = j.send(ctx, r)
 		}
 		switch {
@@ -265,6 +268,15 @@ func (j *job) pump(ctx context.Context) {
 			return
 		}
 	}
+}
+
+// warnOfEncoding reports the first line of text that consumers will receive as binary data.
+func (j *job) warnOfEncoding(line []byte) {
+	if j.warned || j.lines.raw || utf8.Valid(line) || isBinary(line) {
+		return
+	}
+	j.warned = true
+	terminal.Say(j.tell, "malachi: warning: line %d is stored as bytes, not as text, because %s", j.lines.n, notUTF8)
 }
 
 // ofLine reports whether an error is a fault of one line, so that the next may be stored.

@@ -154,6 +154,8 @@ func Open(cmd *cobra.Command, cfg client.Config) (*Session, error) {
 	}
 	s := &Session{servers: servers, secure: cfg.TLS, Server: strings.Join(servers, ", "), Tell: cmd.ErrOrStderr()}
 	cfg.Servers, cfg.OnServerChange = awakeFirst(cmd.Context(), servers, cfg.TLS), s.changed
+	fixed, _ := Given(cmd, "no-discovery", "")
+	cfg.DisableDiscovery = fixed == "true"
 	if s.Client, err = client.New(cfg); err != nil {
 		return nil, exit.AsUsage(err)
 	}

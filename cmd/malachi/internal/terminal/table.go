@@ -37,7 +37,9 @@ func Show(w io.Writer, format string, m proto.Message, table func(row func(cells
 func ShowJSON(w io.Writer, format string, b []byte) (err error) {
 	var out bytes.Buffer
 	if format == "yaml" {
-		if b, err = yaml.JSONToYAML(b); err == nil {
+		// The JSON is parsed as YAML, which refuses or folds these characters unless they are escaped.
+		escaped := strings.NewReplacer("\ufeff", `\ufeff`, "\ufffe", `\ufffe`, "\uffff", `\uffff`).Replace(string(Visible(b)))
+		if b, err = yaml.JSONToYAML([]byte(escaped)); err == nil {
 			out.Write(b)
 		}
 	} else if err = json.Indent(&out, b, "", "  "); err == nil { // protojson's own spaces differ from run to run
