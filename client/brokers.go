@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"errors"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -28,6 +29,8 @@ const (
 	maxBrokers = 256
 	// minRest and maxRest bound how long a broker that does not answer is left alone before it is asked whether it is back.
 	minRest, maxRest = 500 * time.Millisecond, time.Minute
+	// isolatedRest is how long other brokers are preferred to one that cannot reach the metadata.
+	isolatedRest = 3 * time.Second
 	// forgetAfter is how many times in a row a broker that others have named may fail to answer before it is forgotten.
 	forgetAfter = 12
 	// askTimeout bounds the question whether a broker is back.
@@ -56,6 +59,8 @@ type brokers struct {
 	dial   func(base string) *server
 	run    func(func(context.Context)) // in the background
 	tell   func(ServerChange)
+	pin    *clusterPin
+	fixed  bool // only the configured brokers are used
 	secure bool // some URL of the configuration says https: the client goes nowhere else
 
 	mu         sync.Mutex
@@ -110,6 +115,9 @@ func (b *brokers) at(base string) *server {
 		}
 		return nil
 	}
+	if time.Now().Before(s.refuses) {
+		return nil
+	}
 	return s
 }
 
@@ -139,7 +147,7 @@ func (b *brokers) learnLocked(base string) *server {
 			return s
 		}
 	}
-	if len(b.all)-b.configured >= maxBrokers {
+	if b.fixed || len(b.all)-b.configured >= maxBrokers {
 		return nil
 	}
 	s := b.dial(base)
@@ -166,6 +174,9 @@ func (b *brokers) failed(s *server, e *Error) {
 		b.mu.Lock()
 		defer b.mu.Unlock()
 		s.refuses = time.Now().Add(minRest)
+		if e.Reason == malachiv1.Reason_UNAVAILABLE {
+			s.refuses = time.Now().Add(isolatedRest)
+		}
 	}
 }
 
@@ -215,6 +226,9 @@ func (b *brokers) askLocked(s *server) {
 		_, err := s.produce.GetRoutes(ctx, &malachiv1.GetRoutesRequest{})
 		ce, ok := errors.AsType[*connect.Error](err)
 		back := err == nil || ok && ce.IsRemote() && ce.Code() != connect.CodeUnavailable // it says that this is no topic
+		if wrong, ok := errors.AsType[*wrongClusterError](err); ok && b.mayBeRestored(s) {
+			back = b.pin.followRestore(ctx, s, wrong.got)
+		}
 		if back {
 			b.answered(s)
 		}
@@ -227,6 +241,14 @@ func (b *brokers) askLocked(s *server) {
 			b.forgetLocked(s)
 		}
 	})
+}
+
+// mayBeRestored reports whether the cluster at s may have replaced the pinned
+// one: the program named this address, and no other broker responds.
+func (b *brokers) mayBeRestored(s *server) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return slices.Contains(b.all[:b.configured], s) && !slices.ContainsFunc(b.all, func(o *server) bool { return o.failures == 0 })
 }
 
 // forgetLocked drops a broker that has not answered for long, unless the configuration names it.
@@ -267,7 +289,18 @@ type watched struct {
 func (w *watched) Send(msg any) error { return w.note(w.ClientStream.Send(msg)) }
 
 // Receive implements connect.ClientStream.
-func (w *watched) Receive(msg any) error { return w.note(w.ClientStream.Receive(msg)) }
+func (w *watched) Receive(msg any) error {
+	err := w.ClientStream.Receive(msg)
+	if status, ok := msg.(*malachiv1.GetClusterStatusResponse); ok && err == nil {
+		scheme, _, _ := strings.Cut(w.server.base, "://")
+		for _, b := range status.GetBrokers() {
+			if address := b.GetAddresses()["api"]; address != "" {
+				w.brokers.learn([]string{scheme + "://" + address})
+			}
+		}
+	}
+	return w.note(err)
+}
 
 // hungAfter is how long a call must have waited in vain before its caller's deadline says something about the server.
 const hungAfter = time.Second

@@ -60,9 +60,12 @@ const (
 
 // Config is what New needs. Only Servers has no default.
 type Config struct {
-	// Servers are base URLs of brokers, like "http://127.0.0.1:4040". Any broker takes any call; lanes are spread over them. The client learns the other
+	// Servers are base URLs of brokers, like "http://127.0.0.1:4040", or host:port (https if TLS is set). Any broker takes any call; lanes are spread over them. The client learns the other
 	// brokers from them, and leaves one that does not answer for the next. If a URL says https it calls no broker without TLS.
+	// The client stays in the cluster that responds first, or in one restored from it at these addresses.
 	Servers []string
+	// DisableDiscovery restricts the client to Servers, for example behind a tunnel or a load balancer.
+	DisableDiscovery bool
 	// OnServerChange, if not nil, is told when a broker stops answering and who is asked instead, and when it answers again. It runs on the client's own
 	// goroutines, several at once, and must not wait for anything of the client.
 	OnServerChange func(ServerChange)
@@ -131,6 +134,17 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
+// baseURL adds a scheme to host:port.
+func (c Config) baseURL(server string) string {
+	if _, _, err := net.SplitHostPort(server); err != nil || strings.Contains(server, "/") {
+		return server
+	}
+	if c.TLS != nil {
+		return "https://" + server
+	}
+	return "http://" + server
+}
+
 // Validate reports every fault at once, joined; each wraps ErrInvalid. Zero values stand for their defaults.
 func (c Config) Validate() error {
 	var errs []error
@@ -144,9 +158,9 @@ func (c Config) Validate() error {
 		bad("client config: TLS and HTTPClient exclude each other")
 	}
 	for _, s := range c.Servers {
-		u, err := url.Parse(s)
+		u, err := url.Parse(c.baseURL(s))
 		if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.RawQuery != "" || u.Fragment != "" {
-			bad("client config: server %.200q: want http://host:port or https://host:port", s)
+			bad("client config: server %.200q: want host:port, http://host:port or https://host:port", s)
 		}
 	}
 	d := c.withDefaults()
@@ -234,15 +248,16 @@ func New(cfg Config) (*Client, error) {
 		connecthttp.WithCompressors(), // payloads are compressed already, or not worth it
 		connecthttp.WithReadMaxBytes(2*storage.MaxBatchBytes + 1<<20),
 	}
+	pin := &clusterPin{next: hc}
 	dial := func(base string) *server {
-		conn := connecthttp.NewTransport(hc, base, options...)
+		conn := connecthttp.NewTransport(pin, base, options...)
 		callers := connect.NewClient(conn)
 		return &server{base: base, conn: conn, produce: malachiv1connect.NewProduceServiceClient(callers), fetch: malachiv1connect.NewFetchServiceClient(callers),
 			groups: malachiv1connect.NewGroupServiceClient(callers)}
 	}
-	c.brokers = &brokers{dial: dial, run: c.start, tell: cfg.OnServerChange}
+	c.brokers = &brokers{dial: dial, run: c.start, tell: cfg.OnServerChange, pin: pin, fixed: cfg.DisableDiscovery}
 	for _, base := range cfg.Servers {
-		base = strings.TrimRight(base, "/")
+		base = strings.TrimRight(cfg.baseURL(base), "/")
 		if scheme, rest, found := strings.Cut(base, "://"); found {
 			base = strings.ToLower(scheme) + "://" + rest
 		}

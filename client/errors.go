@@ -187,8 +187,16 @@ func refusal(code connect.Code) bool {
 
 // neverSent reports whether the request certainly did not reach a server.
 func neverSent(err error) bool {
+	if wrong, ok := errors.AsType[*wrongClusterError](err); ok {
+		return wrong.refused
+	}
+	for _, handshake := range []error{ErrWantsTLS, ErrSpeaksNoTLS, ErrUntrusted, ErrOtherName} {
+		if errors.Is(err, handshake) {
+			return true
+		}
+	}
 	op, ok := errors.AsType[*net.OpError](err)
-	return ok && op.Op == "dial"
+	return ok && (op.Op == "dial" || op.Op == "proxyconnect")
 }
 
 // Temporary reports whether the same call may succeed later. Where OutcomeUnknown is set, it may then be done twice.
@@ -196,7 +204,7 @@ func (e *Error) Temporary() bool {
 	switch e.Reason {
 	case malachiv1.Reason_UNAVAILABLE, malachiv1.Reason_NO_QUORUM, malachiv1.Reason_STALE_ROUTE, malachiv1.Reason_OVERLOADED,
 		malachiv1.Reason_DISK_FULL, malachiv1.Reason_STORAGE_FAILED, malachiv1.Reason_SHUTTING_DOWN, malachiv1.Reason_DEADLINE,
-		malachiv1.Reason_RANGE_BLOCKED:
+		malachiv1.Reason_RANGE_BLOCKED, malachiv1.Reason_WRONG_CLUSTER:
 		return true
 	case malachiv1.Reason_REASON_UNSPECIFIED:
 	default:

@@ -239,6 +239,9 @@ func (c *Client) routes(ctx context.Context, topicName string) ([]*malachiv1.Rou
 		resp, err = s.produce.GetRoutes(ctx, &malachiv1.GetRoutesRequest{Topic: topicName})
 		return err
 	})
+	if err == nil {
+		c.brokers.pin.topics.Store(topicName, resp.GetTopicUid())
+	}
 	c.brokers.learn(resp.GetServers())
 	return resp.GetRoutes(), err
 }

@@ -35,6 +35,14 @@ func (t securityTeller) RoundTrip(r *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, explain(err)
 	}
+	if res.StatusCode == http.StatusForbidden && strings.HasPrefix(res.Header.Get("Content-Type"), "text/plain") {
+		// The host guard says what to configure, and Connect would drop that text.
+		text, err := io.ReadAll(io.LimitReader(res.Body, 1<<10))
+		res.Status += ": " + strings.TrimSpace(string(text))
+		if err != nil {
+			return nil, errors.Join(err, res.Body.Close())
+		}
+	}
 	if kind := res.Header.Get("Content-Type"); res.StatusCode == http.StatusBadRequest && (kind == "" || strings.HasPrefix(kind, "text/plain")) {
 		// So do Go's servers answer, on a connection that they close. No answer of a broker has this type, or none.
 		b, rerr := io.ReadAll(io.LimitReader(res.Body, 1<<10))

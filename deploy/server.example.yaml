@@ -100,8 +100,8 @@ journal_max_bytes: 1GiB
 # Web origins whose pages may use the API from a browser, beside those of this machine. Nobody is asked who he is: such a page can do anything. No default.
 # allowed_origins: ["https://app.example.net"]
 
-# Where api or ops listen on loopback: names that requests may be for beside localhost and advertise, such as that of a proxy on this machine. Others are refused,
-# because a web site can make its own name point to this machine. No default.
+# Host names that api and ops serve beside localhost and advertise, such as that of a proxy or load balancer. Others are refused, because a web site can point its own
+# name at this machine. Listeners beyond loopback also serve IP addresses, and any name while this is not set. No default.
 # allowed_hosts: [logs.example.net]
 
 # How long the newest closed segment of a range keeps its local copies, whatever the policy says.

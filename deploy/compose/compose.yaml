@@ -29,6 +29,7 @@ x-settings: &settings
   MALACHI_RAFT: 0.0.0.0:4043
   MALACHI_GOSSIP: 0.0.0.0:4044
   MALACHI_INSECURE: "true"
+  MALACHI_ALLOWED_HOSTS: broker1,broker2,broker3 # refuses web sites that point their own name at this machine
   # The same lists on all three: one whose volume is lost joins the others again, and never founds a second cluster.
   MALACHI_BOOTSTRAP_EXPECT: "3"
   MALACHI_FOUNDERS: broker1:4042,broker2:4042,broker3:4042

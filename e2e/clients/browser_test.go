@@ -70,7 +70,12 @@ func TestWebPage(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { stop(); _ = browser.Wait() }()
-	for _, value := range []string{"first", "second"} { // the second is written when the page shows the first: the stream is open
+	for _, value := range []string{"first", "second", "restarted"} { // the second is written when the page shows the first: the stream is open
+		if value == "restarted" {
+			if err := broker.Restart(); err != nil {
+				t.Fatal(err)
+			}
+		}
 		if err := c.Produce(ctx, "typescript", client.Record{Key: []byte("u1"), Value: []byte(value)}); err != nil {
 			t.Fatal(err)
 		}

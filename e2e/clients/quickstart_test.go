@@ -21,12 +21,13 @@ func TestQuickStarts(t *testing.T) {
 	}
 	address := strings.TrimPrefix(clienttest.Start(t).URL(), "http://")
 	for language, want := range map[string]string{
-		"Python": `{'text': 'u1'} 12.5`, "TypeScript": "u1 paid", "grpcurl": `"text": "hello"`,
+		"Python": "u1 12.5", "TypeScript": "u1 paid", "grpcurl": `"text": "hello"`,
 	} {
 		t.Run(language, func(t *testing.T) {
 			t.Parallel()
 			folder := t.TempDir()
-			cmd := exec.CommandContext(t.Context(), "sh", "-c", quickStart(t, folder, language, address))
+			secondRun := map[string]string{"Python": "python3 orders.py", "TypeScript": "npx tsx orders.ts"}[language]
+			cmd := exec.CommandContext(t.Context(), "sh", "-c", quickStart(t, folder, language, address)+secondRun)
 			cmd.Dir = folder
 			if out, err := cmd.CombinedOutput(); err != nil || !strings.Contains(string(out), want) {
 				t.Errorf("%v:\n%s", err, out)

@@ -152,7 +152,7 @@ func (c Config) buckets() admin.Buckets {
 
 // hosts are the names that requests to a listener may be for.
 func (c Config) hosts(listen string) rpc.Hosts {
-	return rpc.HostsOf(listen, append(slices.Clone(c.AllowedHosts), c.Advertise)...)
+	return rpc.HostsOf(listen, c.Advertise, c.AllowedHosts)
 }
 
 // Validate reports every fault at once, each wrapping storage.ErrInvalid.

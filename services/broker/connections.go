@@ -3,6 +3,7 @@ package broker
 import (
 	"log/slog"
 	"net"
+	"net/http"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -17,6 +18,7 @@ func mostConnections() int64 { return int64(vfs.Descriptors() / 2) }
 type bounded struct {
 	net.Listener
 	most int64
+	idle *idleConnections // if not nil, one of these is closed to make room
 	log  *slog.Logger
 
 	open atomic.Int64
@@ -30,7 +32,7 @@ func (l *bounded) Accept() (net.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
-		if l.open.Add(1) <= l.most {
+		if l.open.Add(1) <= l.most || l.idle != nil && l.idle.closeOldest() {
 			return &boundedConn{Conn: c, of: l}, nil
 		}
 		l.open.Add(-1)
@@ -40,6 +42,45 @@ func (l *bounded) Accept() (net.Conn, error) {
 			l.log.Warn("too many connections; new ones are closed: raise the limit of open files, see `malachi doctor limits`", "connections", l.most)
 		}
 	}
+}
+
+// idleConnections are the connections of a server that have no request in
+// progress. They must not keep a liveness probe out.
+type idleConnections struct {
+	mu    sync.Mutex
+	since map[net.Conn]time.Time
+}
+
+// track is an http.Server.ConnState hook.
+func (i *idleConnections) track(c net.Conn, state http.ConnState) {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	if state != http.StateNew && state != http.StateIdle {
+		delete(i.since, c)
+		return
+	}
+	if i.since == nil {
+		i.since = map[net.Conn]time.Time{}
+	}
+	i.since[c] = time.Now()
+}
+
+// closeOldest closes the connection that has been idle longest, if there is one.
+func (i *idleConnections) closeOldest() bool {
+	i.mu.Lock()
+	var oldest net.Conn
+	for c, since := range i.since {
+		if oldest == nil || since.Before(i.since[oldest]) {
+			oldest = c
+		}
+	}
+	delete(i.since, oldest)
+	i.mu.Unlock()
+	if oldest == nil {
+		return false
+	}
+	_ = oldest.Close() // its caller reconnects
+	return true
 }
 
 type boundedConn struct {

@@ -4,6 +4,8 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"net/http"
+	"net/http/httptest"
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
@@ -60,4 +62,30 @@ func TestConnectionsAreBounded(t *testing.T) {
 		t.Errorf("one too many again: %d, %v", n, err)
 	}
 	_, _ = second.Close(), third.Close()
+}
+
+func TestIdleConnectionsMakeRoomForProbes(t *testing.T) {
+	var idle idleConnections
+	idled := make(chan struct{}, 1)
+	server := httptest.NewUnstartedServer(http.NotFoundHandler())
+	listener := &bounded{Listener: server.Listener, most: 2, idle: &idle, log: slog.New(slog.DiscardHandler)}
+	server.Listener = listener
+	server.Config.ConnState = func(c net.Conn, state http.ConnState) {
+		if idle.track(c, state); state == http.StateIdle {
+			idled <- struct{}{}
+		}
+	}
+	server.Start()
+	defer server.Close()
+	for i := range 5 {
+		caller := &http.Client{Transport: &http.Transport{}}
+		defer caller.CloseIdleConnections()
+		if _, err := caller.Head(server.URL); err != nil {
+			t.Fatalf("caller %d: %v", i, err)
+		}
+		<-idled
+	}
+	if open := listener.open.Load(); open != 2 {
+		t.Errorf("%d connections are open, want 2", open)
+	}
 }

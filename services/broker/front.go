@@ -68,12 +68,18 @@ func (b *Broker) openFront() {
 	f.api.Protocols.SetHTTP1(true)
 	f.api.Protocols.SetHTTP2(true)
 	f.api.Protocols.SetUnencryptedHTTP2(true) // gRPC without TLS
-	f.ops = &http.Server{Handler: b.cfg.hosts(b.cfg.Ops).Only(b.opsHandler()), ReadHeaderTimeout: 10 * time.Second, ErrorLog: quietLog(b.log)}
+	f.ops = &http.Server{
+		Handler:     b.cfg.hosts(b.cfg.Ops).Only(b.opsHandler()),
+		ReadTimeout: 10 * time.Second,
+		IdleTimeout: 2 * time.Minute,
+		ConnState:   b.net.opsIdle.track,
+		ErrorLog:    quietLog(b.log),
+	}
 	for _, s := range []struct {
 		name   string
 		server *http.Server
 		on     net.Listener
-	}{{"api", f.api, b.net.public(rpc.Patient(b.net.api, b.closing), "api", b.transportDeps())}, {"ops", f.ops, b.net.public(b.net.ops, "ops", b.transportDeps())}} {
+	}{{"api", f.api, b.net.public(rpc.Patient(b.net.api, b.closing), "api", b.transportDeps())}, {"ops", f.ops, b.net.public(rpc.Patient(b.net.ops, b.closing), "ops", b.transportDeps())}} {
 		b.background.Go(func() error {
 			if err := s.server.Serve(s.on); !errors.Is(err, http.ErrServerClosed) {
 				return fmt.Errorf("serve %s: %w", s.name, err)
@@ -105,7 +111,8 @@ func (b *Broker) starting() error {
 // serveAPI puts the services behind the API port. Calls wait until Run has started what they need.
 func (b *Broker) serveAPI() {
 	services := rpc.Handler(b.services, rpc.Deps{
-		Logger: b.log, Observe: b.telemetry.Call, Health: b.front.health, Closing: b.closing, Origins: b.cfg.AllowedOrigins, Hosts: b.cfg.hosts(b.cfg.API),
+		Cluster: b.cp.Status().Cluster.String(),
+		Logger:  b.log, Observe: b.telemetry.Call, Health: b.front.health, Closing: b.closing, Origins: b.cfg.AllowedOrigins, Hosts: b.cfg.hosts(b.cfg.API),
 	})
 	h := http.Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		select {

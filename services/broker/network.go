@@ -24,6 +24,8 @@ var ErrPortInUse = errors.New("port in use")
 
 // network is what a broker listens on and calls others with.
 type network struct {
+	opsIdle idleConnections
+
 	cfg    Config
 	source *transport.Source // nil without TLS
 	keys   *transport.KeyFile
@@ -65,7 +67,7 @@ func (n *network) open(deps transport.Deps) (err error) {
 		}
 	}
 	n.api = &bounded{Listener: n.api, most: mostConnections(), log: deps.Logger}
-	n.ops = &bounded{Listener: n.ops, most: mostConnections() / 8, log: deps.Logger}
+	n.ops = &bounded{Listener: n.ops, most: mostConnections() / 8, idle: &n.opsIdle, log: deps.Logger}
 	for _, l := range []struct {
 		to         *string
 		name, addr string

@@ -9,8 +9,8 @@ import (
 	"github.com/malachilog/malachi/services/broker"
 )
 
-// TestOtherNamesAreRefusedOnLoopback: a site that has its own name point to this machine reaches neither port; names of this machine and of its proxy do. Who
-// listens to others is called by any name.
+// TestOtherNamesAreRefusedOnLoopback: a site that has its own name point to this machine reaches neither port; names of this machine and of its proxy do. With
+// allowed_hosts set, that holds on every listener.
 func TestOtherNamesAreRefusedOnLoopback(t *testing.T) {
 	for _, c := range []struct {
 		listen, host string
@@ -18,7 +18,7 @@ func TestOtherNamesAreRefusedOnLoopback(t *testing.T) {
 	}{
 		{"127.0.0.1:0", "", true}, {"127.0.0.1:0", "localhost:4040", true}, {"127.0.0.1:0", "[::1]:4040", true}, {"127.0.0.1:0", "logs.localhost", true},
 		{"127.0.0.1:0", "Logs.example.net", true}, {"127.0.0.1:0", "127.0.0.1.evil.example", false}, {"127.0.0.1:0", "evil.example:4040", false},
-		{"0.0.0.0:0", "any.example", true},
+		{"0.0.0.0:0", "any.example", false}, {"0.0.0.0:0", "192.0.2.1:4040", true},
 	} {
 		cfg := config(t.TempDir())
 		cfg.API, cfg.Ops, cfg.Insecure, cfg.AllowedHosts = c.listen, c.listen, true, []string{"logs.example.net"}

@@ -140,7 +140,7 @@ func badCursor(err error) error {
 	case errors.Is(err, frontier.ErrUnknownRange):
 		return &rpc.Error{Reason: v1.Reason_UNKNOWN_RANGE, Text: "fetch", Cause: err}
 	case errors.Is(err, storage.ErrTooLarge):
-		return &rpc.Error{Reason: v1.Reason_LIMIT_EXCEEDED, Text: "fetch", Cause: err, Metadata: map[string]string{"limit": "cursor_bytes", "limit_bytes": fmt.Sprint(storage.MaxCursorBytes)}}
+		return fmt.Errorf("fetch: %w", storage.LimitCursor.Exceeded(0))
 	}
 	return &rpc.Error{Reason: v1.Reason_INVALID_CURSOR, Text: "fetch", Cause: err}
 }

@@ -437,6 +437,12 @@ func (s *Service) atTail(ctx context.Context, t *metadata.Topic, f *frontier.Fro
 // GetCursor makes a cursor without reading.
 func (s *Service) GetCursor(ctx context.Context, req *v1.GetCursorRequest) (*v1.GetCursorResponse, error) {
 	t, f, err := s.begin(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
+	if errors.Is(err, storage.ErrUnavailable) && req.GetAllowStale() && req.GetCursor() == "" {
+		if cached, ok := s.deps.Topics.CachedTopic(req.GetTopic()); ok && !s.meansLatest(req.GetStart()) {
+			t = cached
+			f, err = s.place(ctx, t, req.GetStart())
+		}
+	}
 	if err == nil && len(req.GetDelivered()) > 0 {
 		err = badCursor(delivered(t, &f, req.GetDelivered()))
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"connectrpc.com/connect/v2"
+	"google.golang.org/protobuf/proto"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -23,32 +24,31 @@ func encoding(ctx context.Context, e v1.Encoding) v1.Encoding {
 	if e != v1.Encoding_ENCODING_UNSPECIFIED {
 		return e
 	}
-	if info, ok := connect.CallInfoForServerContext(ctx); ok && info.Codec == connect.CodecNameJSON {
+	if codecOf(ctx) == connect.CodecNameJSON {
 		return v1.Encoding_TEXT
 	}
 	return v1.Encoding_DATA
 }
 
-// place is the frontier that a start position means now. The topic is from a linearizable read.
+func codecOf(ctx context.Context) string {
+	if info, ok := connect.CallInfoForServerContext(ctx); ok {
+		return info.Codec
+	}
+	return ""
+}
+
+// place is the frontier that a start position means now. For the latest position, t must be from a linearizable read.
 func (s *Service) place(ctx context.Context, t *metadata.Topic, start *v1.StartPosition) (frontier.Frontier, error) {
 	f := metadata.Lineage{Topic: t}.Beginning()
 	var err error
-	switch at := start.GetAt().(type) {
-	case *v1.StartPosition_Latest:
-		if at.Latest {
-			f, err = s.latest(ctx, t)
-		}
-	case *v1.StartPosition_Time:
-		if err := at.Time.CheckValid(); err != nil {
-			return f, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "start time is not a valid timestamp")
-		}
-		switch when := at.Time.AsTime(); {
-		case when.After(s.deps.Now()):
-			f, err = s.latest(ctx, t)
-		case when.Unix() >= 0: // else it begins with the oldest record; years before 1678 are no storage.Time
-			for moved := true; moved && err == nil; moved = kept(t, &f) { // a range that ended before has others behind it
-				err = s.seek(ctx, t, &f, storage.Time(when.UnixNano()))
-			}
+	switch at := start.GetTime(); {
+	case at != nil && at.CheckValid() != nil:
+		return f, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "start time is not a valid timestamp")
+	case s.meansLatest(start):
+		f, err = s.latest(ctx, t)
+	case at != nil && at.GetSeconds() >= 0: // else it begins with the oldest record; years before 1678 are no storage.Time
+		for moved := true; moved && err == nil; moved = kept(t, &f) { // a range that ended before has others behind it
+			err = s.seek(ctx, t, &f, storage.Time(at.AsTime().UnixNano()))
 		}
 	}
 	if err != nil {
@@ -59,6 +59,10 @@ func (s *Service) place(ctx context.Context, t *metadata.Topic, start *v1.StartP
 	}
 	kept(t, &f)
 	return f, nil
+}
+
+func (s *Service) meansLatest(start *v1.StartPosition) bool {
+	return start.GetLatest() || start.GetTime().AsTime().After(s.deps.Now())
 }
 
 // kept moves a place that was asked for now over what retention has removed: only who had it before him has missed it. It reports whether that led into
@@ -202,6 +206,8 @@ type builder struct {
 	first   []byte // the first batch that has records on it
 	records int
 	bytes   int
+	binary  bool // the response is binary protobuf
+	encoded int  // bytes of the records with json payloads in it
 	values  int  // of json payloads, at most
 	ended   bool // there is no room or time for more
 	moved   bool
@@ -213,7 +219,7 @@ type builder struct {
 func newBuilder(ctx context.Context, r request) *builder {
 	until, _ := ctx.Deadline()
 	return &builder{
-		req: r, began: time.Now(), until: until, out: &v1.FetchResponse{},
+		req: r, began: time.Now(), until: until, out: &v1.FetchResponse{}, binary: codecOf(ctx) == connect.CodecNameProto,
 		alloc: func(n int) []byte { return rpc.Scratch(ctx, n) }, hold: func(values int) bool { return rpc.HoldValues(ctx, values) },
 	}
 }
@@ -223,7 +229,7 @@ func (b *builder) empty() bool {
 }
 
 func (b *builder) full() bool {
-	return b.ended || b.records >= b.req.records || b.bytes >= b.req.bytes
+	return b.ended || b.records >= b.req.records || max(b.bytes, b.encoded) >= b.req.bytes
 }
 
 // room reports whether the page takes one more record: to build and send what is on it takes time and memory. The first is taken if there is memory at all.
@@ -435,6 +441,10 @@ func (b *builder) add(e *reader.Batch, p *frontier.Position) error {
 		}
 		rec := rpc.RecordTo(&r, h.AppendTime, b.req.encoding)
 		rec.Id = id
+		if b.binary && b.req.encoding == v1.Encoding_JSON { // several times the stored size
+			rpc.MakePortable(rec, &r)
+			b.encoded += proto.Size(rec)
+		}
 		b.out.Records = append(b.out.Records, rec)
 		b.records++
 		b.bytes += r.Bytes()

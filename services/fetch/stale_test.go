@@ -167,3 +167,17 @@ func TestSeekSkipsExpiredSegments(t *testing.T) {
 		t.Errorf("%v, %v", res, err)
 	}
 }
+
+func TestAllowStaleResolvesOnlyThePast(t *testing.T) {
+	f := sealedFakes(t)
+	s := f.service()
+	s.deps.Topics = cutOff{f, storage.ErrUnavailable}
+	req := &v1.GetCursorRequest{Topic: "t", AllowStale: true}
+	if res, err := s.GetCursor(t.Context(), req); err != nil || res.GetCursor() != cursorAt(t, f.topic, 0) {
+		t.Errorf("earliest: %v, %v", res, err)
+	}
+	req.Start = &v1.StartPosition{At: &v1.StartPosition_Latest{Latest: true}}
+	if res, err := s.GetCursor(t.Context(), req); !errors.Is(err, storage.ErrUnavailable) {
+		t.Errorf("latest: %v, %v", res, err)
+	}
+}

@@ -65,7 +65,7 @@ func badBatch(i int, err error) error {
 // is drawn per request.
 func fromRecords(t *metadata.Topic, records []*v1.Record, now storage.Time) ([]*write, error) {
 	if len(records) > storage.MaxBatchRecords {
-		return nil, rpc.TooManyRecords(fmt.Sprint(len(records)))
+		return nil, storage.LimitRecords.Exceeded(len(records))
 	}
 	keyless := storage.Position(rand.Uint64())
 	var writes []*write
@@ -73,7 +73,7 @@ func fromRecords(t *metadata.Topic, records []*v1.Record, now storage.Time) ([]*
 	for i, r := range records {
 		rec, err := rpc.RecordFrom(r, now)
 		if err != nil {
-			return nil, fmt.Errorf("record %d: %w", i, err)
+			return nil, rpc.InRecord(i, err)
 		}
 		at := keyless
 		if rec.Key != nil {
@@ -119,10 +119,9 @@ func (b *builder) finish() (err error) {
 func badRecord(i int, err error) error {
 	switch {
 	case errors.Is(err, batch.ErrFull):
-		return rpc.Fail(v1.Reason_LIMIT_EXCEEDED, map[string]string{"limit": "batch_bytes", "limit_bytes": fmt.Sprint(storage.MaxBatchBytes)},
-			"records of one range exceed the batch limit of %d bytes at record %d", storage.MaxBatchBytes, i)
-	case errors.Is(err, storage.ErrTooLarge):
-		return &rpc.Error{Reason: v1.Reason_LIMIT_EXCEEDED, Text: fmt.Sprintf("record %d", i), Cause: err}
+		err = fmt.Errorf("the records for one range make a %w", storage.LimitBatch.Exceeded(0))
+	case !errors.Is(err, storage.ErrTooLarge):
+		err = rpc.Fail(v1.Reason_INVALID_RECORD, nil, "%v", err)
 	}
-	return &rpc.Error{Reason: v1.Reason_INVALID_RECORD, Text: fmt.Sprintf("record %d", i), Cause: err}
+	return rpc.InRecord(i, err)
 }

@@ -10,6 +10,7 @@ import (
 	"math"
 	"strconv"
 	"strings"
+	"unicode/utf8"
 
 	"connectrpc.com/connect/v2/connectproto"
 	"google.golang.org/protobuf/encoding/protowire"
@@ -27,8 +28,6 @@ import (
 const (
 	// countFrom is the size from which on a request is counted: below it nothing can grow beyond what a request may have in any case.
 	countFrom = 64 << 10
-	// maxFields bounds the fields of a large request that has no records: a cursor's places are the most that one can need.
-	maxFields = 1 << 16
 	// valueBytes is what one value of a json payload takes of an answer's memory.
 	valueBytes = 100
 )
@@ -66,6 +65,10 @@ func (c jsonCodec) read(ctx context.Context, src io.Reader, msg any) error {
 	if err := grown(ctx, buf.Len()); err != nil {
 		return err
 	}
+	if !utf8.Valid(buf.Bytes()) || bytes.IndexByte(buf.Bytes(), 0) >= 0 {
+		return errors.New("the request is not UTF-8 text: convert UTF-16 or Windows-1252 with iconv, " +
+			`or send the bytes as base64 in {"data":"..."}`)
+	}
 	small := buf.Len() < countFrom
 	if p, ok := msg.(*v1.ProduceRequest); ok && (!small || mayHoldJSON(buf.Bytes())) {
 		return c.produce(buf.Bytes(), p)
@@ -73,14 +76,10 @@ func (c jsonCodec) read(ctx context.Context, src io.Reader, msg any) error {
 	if small {
 		return c.JSONCodec.UnmarshalRead(ctx, buf, msg)
 	}
-	if bytes.Count(buf.Bytes(), []byte{','}) > maxFields {
-		return tooManyFields()
+	if bytes.Count(buf.Bytes(), []byte{','}) > storage.LimitFields.Max {
+		return tooLarge(storage.LimitFields)
 	}
 	return c.JSONCodec.UnmarshalRead(ctx, buf, msg)
-}
-
-func tooManyFields() error {
-	return Fail(v1.Reason_LIMIT_EXCEEDED, map[string]string{"limit": "fields"}, "a request with more than %d fields", maxFields)
 }
 
 // binaryCodec is the one of brokers and SDKs, with large requests bounded in the same way: an empty message takes two bytes there, too.
@@ -102,14 +101,14 @@ func (c binaryCodec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) 
 
 // countFields refuses what has too many fields, and, of the records of a produce, one that has. What does not parse is left to the codec.
 func countFields(data []byte, produce bool) error {
-	fields := func(b []byte, most int, each func(protowire.Number, []byte) error) error {
+	fields := func(b []byte, limit storage.Limit, others int, each func(protowire.Number, []byte) error) error {
 		for n := 0; len(b) > 0; n++ {
 			num, typ, size := protowire.ConsumeField(b)
 			if size < 0 {
 				return nil
 			}
-			if n == most {
-				return tooManyFields()
+			if n == limit.Max+others {
+				return tooLarge(limit)
 			}
 			if typ == protowire.BytesType && each != nil {
 				if err := each(num, b[:size]); err != nil {
@@ -121,15 +120,15 @@ func countFields(data []byte, produce bool) error {
 		return nil
 	}
 	if !produce {
-		return fields(data, maxFields, nil)
+		return fields(data, storage.LimitFields, 0, nil)
 	}
-	return fields(data, maxFields+2, func(num protowire.Number, field []byte) error { // topic, allow_partial, and as many records as a batch may have
+	return fields(data, storage.LimitRecords, 2, func(num protowire.Number, field []byte) error { // topic, allow_partial, and as many records as a batch may have
 		if num != 2 {
 			return nil
 		}
 		_, _, tag := protowire.ConsumeTag(field)
 		record, _ := protowire.ConsumeBytes(field[tag:])
-		return fields(record, storage.MaxHeaders+3, nil)
+		return fields(record, storage.LimitHeaders, 3, nil)
 	})
 }
 
@@ -194,25 +193,22 @@ func copyToken(to *jsontext.Encoder, from *jsontext.Decoder) error {
 	return to.WriteToken(t)
 }
 
-// TooManyRecords refuses a request beyond the limit of a batch.
-func TooManyRecords(n string) error {
-	return Fail(v1.Reason_LIMIT_EXCEEDED, map[string]string{"limit": "batch_records", "limit_records": fmt.Sprint(storage.MaxBatchRecords)},
-		"%s records in a request, the limit is %d", n, storage.MaxBatchRecords)
-}
-
 func (c jsonCodec) records(dec *jsontext.Decoder) (out []*v1.Record, err error) {
 	if _, err := dec.ReadToken(); err != nil {
 		return nil, err
 	}
 	for dec.PeekKind() != jsontext.KindEndArray {
 		if len(out) == storage.MaxBatchRecords {
-			return nil, TooManyRecords("too many")
+			return nil, tooLarge(storage.LimitRecords)
 		}
 		raw, err := dec.ReadValue()
 		if err != nil {
 			return nil, err
 		}
 		r, err := c.record(raw)
+		if _, typed := errors.AsType[*Error](err); typed || errors.Is(err, storage.ErrTooLarge) {
+			return nil, InRecord(len(out), err)
+		}
 		if err != nil {
 			return nil, fmt.Errorf("record %d: %w", len(out), err)
 		}
@@ -280,7 +276,7 @@ func lift(raw jsontext.Value) (text []byte, payloads [][]byte, err error) {
 				headers++
 			}
 			if headers > storage.MaxHeaders {
-				return nil, nil, Fail(v1.Reason_LIMIT_EXCEEDED, map[string]string{"limit": "headers"}, "a record with more than %d headers", storage.MaxHeaders)
+				return nil, nil, storage.LimitHeaders.Exceeded(0)
 			}
 			continue
 		}
@@ -325,8 +321,7 @@ func named(v jsontext.Value, name string) bool {
 // canonical is what is stored of a json payload: see appendJSON, which does the same for one that came as a message.
 func canonical(v jsontext.Value) ([]byte, error) {
 	if n := bytes.Count(v, []byte{','}); n > storage.MaxRecordBytes { // each of them is stored
-		return nil, Fail(v1.Reason_LIMIT_EXCEEDED, map[string]string{"limit": "record_bytes", "limit_bytes": fmt.Sprint(storage.MaxRecordBytes)},
-			"a json payload of more than %d bytes, the limit of a record is %d", n, storage.MaxRecordBytes)
+		return nil, storage.LimitRecord.Exceeded(0)
 	}
 	dec := jsontext.NewDecoder(bytes.NewBuffer(v))
 	for first := true; first || dec.StackDepth() > 0; first = false {
@@ -339,12 +334,17 @@ func canonical(v jsontext.Value) ([]byte, error) {
 		case jsontext.KindBeginObject, jsontext.KindBeginArray:
 			depth--
 		case jsontext.KindNumber:
-			if f, err := t.Float(); err != nil || math.Abs(f) > maxExactInt || !exact(t.String(), f) {
+			f, err := t.Float()
+			if err != nil || math.Abs(f) > maxExactInt {
 				return nil, errNumber()
 			}
+			if !exact(t.String(), f) {
+				return nil, Fail(v1.Reason_INVALID_JSON_NUMBER, nil,
+					"a number in a json payload has more digits than a float64 holds and would be rounded: send the payload as text")
+			}
 		}
-		if depth > maxJSONDepth {
-			return nil, errDepth()
+		if depth > storage.LimitJSONDepth.Max {
+			return nil, storage.LimitJSONDepth.Exceeded(0)
 		}
 	}
 	out := jsontext.Value(bytes.Clone(v))

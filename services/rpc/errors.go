@@ -54,6 +54,7 @@ var codes = map[v1.Reason]connect.Code{
 	v1.Reason_SHUTTING_DOWN:       connect.CodeUnavailable,
 	v1.Reason_DEADLINE:            connect.CodeDeadlineExceeded,
 	v1.Reason_RANGE_BLOCKED:       connect.CodeUnavailable,
+	v1.Reason_WRONG_CLUSTER:       connect.CodeUnavailable,
 	v1.Reason_DATA_LOST:           connect.CodeDataLoss,
 	v1.Reason_DATA_TRIMMED:        connect.CodeDataLoss,
 	v1.Reason_DATA_CORRUPT:        connect.CodeDataLoss,
@@ -152,6 +153,16 @@ func Annotate(err error, prefix, key, value string) *Error {
 	}
 }
 
+// InRecord adds the index of the offending record to an error.
+func InRecord(index int, err error) error {
+	return Annotate(err, fmt.Sprintf("record %d", index), "record_index", fmt.Sprint(index))
+}
+
+// tooLarge refuses a request as a whole, before all of it is read.
+func tooLarge(limit storage.Limit) error {
+	return &Error{Reason: v1.Reason_LIMIT_EXCEEDED, Text: "send less in one request", Cause: limit.Exceeded(0)}
+}
+
 // Retryable reports whether clients retry after an error.
 func Retryable(err error) bool {
 	code, _, detail, _ := Describe(err)
@@ -184,6 +195,19 @@ const internalText = "internal error; the broker's log has the details"
 
 // Describe returns the code, text and detail of an error, and whether the catalogue knew it.
 func Describe(err error) (connect.Code, string, *v1.ErrorDetail, bool) {
+	code, text, detail, known := classify(err)
+	if l, ok := errors.AsType[*storage.LimitError](err); ok && detail.GetReason() == v1.Reason_LIMIT_EXCEEDED {
+		metadata := map[string]string{"limit": l.Name, "limit_" + l.Unit: fmt.Sprint(l.Max)}
+		if l.Actual > 0 {
+			metadata["actual_"+l.Unit] = fmt.Sprint(l.Actual)
+		}
+		maps.Copy(metadata, detail.GetMetadata())
+		detail.Metadata = metadata
+	}
+	return code, text, detail, known
+}
+
+func classify(err error) (connect.Code, string, *v1.ErrorDetail, bool) {
 	var own *Error
 	if errors.As(err, &own) {
 		d := &v1.ErrorDetail{Reason: own.Reason, Metadata: own.Metadata}
@@ -242,7 +266,7 @@ func wire(err error, request string) (_ *connect.Error, known bool) {
 		case connect.CodeUnknown: // Connect's word for a message that it could not even begin to decode
 			return withDetail(connect.NewError(connect.CodeInvalidArgument, ce.Message()).WithCause(err), &v1.ErrorDetail{Reason: v1.Reason_INVALID_ARGUMENT}), true
 		case connect.CodeResourceExhausted:
-			reason = v1.Reason_LIMIT_EXCEEDED
+			return wire(tooLarge(storage.LimitRequest), request)
 		case connect.CodeInvalidArgument:
 			reason = v1.Reason_INVALID_ARGUMENT
 		case connect.CodeUnimplemented:

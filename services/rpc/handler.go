@@ -3,6 +3,7 @@ package rpc
 import (
 	"context"
 	"fmt"
+	"io"
 	"log/slog"
 	"math"
 	"net/http"
@@ -27,6 +28,12 @@ import (
 // maxMessageBytes bounds a received message: a request of the largest size with the framing of its fields.
 const maxMessageBytes = storage.MaxRequestBytes + 64<<10
 
+// rootText is what a person sees who opens the API port in a browser.
+const rootText = `This is the API port of a Malachi broker: Connect, gRPC and gRPC-Web.
+To list topics: GET /malachi.v1.AdminService/ListTopics?encoding=json&message=%7B%7D
+The status page is on the operations port (default 4041).
+`
+
 // Services are the three public services.
 type Services struct {
 	Produce malachiv1connect.ProduceServiceHandler
@@ -42,6 +49,8 @@ type Deps struct {
 	Observe func(procedure string, code string, took time.Duration)
 	// Health answers the gRPC health service for all services.
 	Health grpchealth.Checker
+	// Cluster is the id of the cluster; empty while it is not known.
+	Cluster string
 	// Refuse, if not nil, gives the error that every call is answered with.
 	Refuse func() error
 	// Closing is closed when the server drains: who does not read then is not waited for.
@@ -76,11 +85,12 @@ func Handler(s Services, d Deps) http.Handler {
 	)
 	path, health := grpchealth.NewHandler(d.Health)
 	mux.Handle(path, health)
+	mux.HandleFunc("GET /{$}", func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, rootText) })
 	browsers := cors.New(cors.Options{
 		AllowOriginFunc: d.Origins.allow,
 		AllowedMethods:  connectcors.AllowedMethods(),
-		AllowedHeaders:  append(connectcors.AllowedHeaders(), "Authorization", requestIDHeader),
-		ExposedHeaders:  append(connectcors.ExposedHeaders(), requestIDHeader),
+		AllowedHeaders:  []string{"*"}, // such as traceparent; the origin decides
+		ExposedHeaders:  append(connectcors.ExposedHeaders(), requestIDHeader, codec.ClusterHeader),
 		MaxAge:          7200,
 	})
 	return identified(d.Hosts.Only(browsers.Handler(d.Origins.only(typed(patientAnswers(patientBodies(mux), d.Closing))))))
@@ -94,6 +104,11 @@ func typed(next http.Handler) http.Handler {
 			r.Header.Set("Content-Type", start+"charset=utf-8")
 		}
 		known := func(prefix string) bool { return strings.HasPrefix(strings.ToLower(is), prefix) }
+		if r.URL.Path == malachiv1connect.FetchServiceSubscribeProcedure && known("application/json") {
+			http.Error(w, "Subscribe is a stream and needs a Connect, gRPC or gRPC-Web client. "+
+				`With plain JSON, call Fetch in a loop with the last cursor and "waitMs":10000.`, http.StatusUnsupportedMediaType)
+			return
+		}
 		if r.Method != http.MethodPost || slices.ContainsFunc([]string{"application/json", "application/proto", "application/connect+", "application/grpc"}, known) {
 			next.ServeHTTP(w, r)
 			return
@@ -133,8 +148,8 @@ func (d Deps) intercept(budget *budget, next connect.ServerFunc) connect.ServerF
 				d.Observe(spec.Procedure, code, time.Since(began))
 			}
 		}()
-		if info, ok := connect.CallInfoForServerContext(ctx); ok && spec.IdempotencyLevel == connect.IdempotencyNoSideEffects {
-			info.ResponseHeader().Set("Cache-Control", "no-store")
+		if err := d.exchangeHeaders(ctx, spec); err != nil {
+			return err
 		}
 		if d.Refuse != nil {
 			return d.Refuse()
@@ -145,6 +160,29 @@ func (d Deps) intercept(budget *budget, next connect.ServerFunc) connect.ServerF
 		defer held.release() // the answer was encoded, or never will be
 		return next(ctx, spec, stream)
 	}
+}
+
+// exchangeHeaders sets the headers of a response, and refuses a call that is
+// meant for another cluster (INV-P11).
+func (d Deps) exchangeHeaders(ctx context.Context, spec connect.Spec) error {
+	info, ok := connect.CallInfoForServerContext(ctx)
+	if !ok {
+		return nil
+	}
+	if spec.IdempotencyLevel == connect.IdempotencyNoSideEffects {
+		info.ResponseHeader().Set("Cache-Control", "no-store")
+	}
+	if spec.StreamType != connect.StreamTypeUnary {
+		info.ResponseHeader().Set("X-Accel-Buffering", "no") // nginx buffers streams by default
+	}
+	if d.Cluster == "" {
+		return nil
+	}
+	info.ResponseHeader().Set(codec.ClusterHeader, d.Cluster)
+	if want := info.RequestHeader().Get(codec.ClusterHeader); want != "" && want != d.Cluster {
+		return Fail(v1.Reason_WRONG_CLUSTER, nil, "this broker belongs to cluster %s, not to %.40q: check its address", d.Cluster, want)
+	}
+	return nil
 }
 
 // ResultError is the per-batch form of an error.

@@ -81,13 +81,27 @@ func (o Origins) foreign(r *http.Request) bool {
 // Hosts are the names, beside those of loopback, that requests may be for. Nil: any.
 type Hosts []string
 
-// HostsOf are the names for a listener. One that only this machine reaches is called by this machine's names, or by those that its owner gives it. A site can make
-// its own name point here, and to a browser its page is then one of this broker.
-func HostsOf(listen string, names ...string) Hosts {
-	if host, _, err := net.SplitHostPort(listen); err != nil || !thisMachine(host) {
+// HostsOf returns the names that a listener serves: any, unless it is on
+// loopback or names are configured. A web site can point its own name at this
+// broker, and a browser then treats the site's pages as the broker's own.
+func HostsOf(listen, advertised string, allowed []string) Hosts {
+	names := append(Hosts{advertised}, allowed...)
+	if host, _, err := net.SplitHostPort(listen); err == nil && thisMachine(host) {
+		return names
+	}
+	if len(allowed) == 0 {
 		return nil
 	}
-	return append(Hosts{}, names...)
+	return append(names, anyAddress)
+}
+
+// anyAddress in Hosts admits IP addresses. Probes use them, and DNS cannot rebind them.
+const anyAddress = "<ip>"
+
+func (h Hosts) allow(host string) bool {
+	return host == "" || thisMachine(host) || slices.ContainsFunc(h, func(own string) bool {
+		return bare(own) == host || own == anyAddress && net.ParseIP(host) != nil
+	})
 }
 
 // Only refuses requests that are for another host.
@@ -96,8 +110,8 @@ func (h Hosts) Only(next http.Handler) http.Handler {
 		return next
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if host := bare(r.Host); host != "" && !thisMachine(host) && !slices.ContainsFunc(h, func(own string) bool { return bare(own) == host }) {
-			http.Error(w, fmt.Sprintf("This broker serves this machine only, as localhost. If %.253q is a name of it, such as that of a proxy, add it to allowed_hosts in its configuration, or to malachi dev --allowed-hosts.", host),
+		if host := bare(r.Host); !h.allow(host) {
+			http.Error(w, fmt.Sprintf("This broker does not serve the host %.253q. If that is one of its names, such as that of a proxy, add it to allowed_hosts in its configuration, or to malachi dev --allowed-hosts.", host),
 				http.StatusForbidden)
 			return
 		}

@@ -182,7 +182,11 @@ func boundedBodies(h http.Handler, bytes int64) http.Handler {
 		defer held.release()
 		r = r.WithContext(context.WithValue(r.Context(), holdKey{}, held))
 		if r.Body != nil && r.Body != http.NoBody && r.ContentLength != 0 {
-			r.Body = &patientBody{ReadCloser: r.Body, control: http.NewResponseController(w), held: held}
+			body := &patientBody{ReadCloser: r.Body, control: http.NewResponseController(w), held: held}
+			r.Body = body
+			if r.ProtoMajor == 1 {
+				defer body.discardExcess()
+			}
 		}
 		h.ServeHTTP(w, r)
 	})
@@ -220,6 +224,22 @@ type patientBody struct {
 	control *http.ResponseController
 	until   time.Time
 	held    *hold
+}
+
+// discardTimeout bounds how long the rest of an oversized body is read.
+const discardTimeout = 2 * time.Second
+
+// discardExcess drains a body that was refused for its size. Many HTTP/1.1
+// clients read the response only after sending everything; closing earlier
+// would give them a connection reset instead of the error.
+func (b *patientBody) discardExcess() {
+	if b.held.taken.Load() <= maxMessageBytes {
+		return
+	}
+	b.held.release()
+	if b.control.SetReadDeadline(time.Now().Add(discardTimeout)) == nil {
+		_, _ = io.Copy(io.Discard, b.ReadCloser) // after a failure the server closes the connection
+	}
 }
 
 // Read implements io.Reader.

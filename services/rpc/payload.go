@@ -9,6 +9,7 @@ import (
 	"unicode/utf16"
 	"unicode/utf8"
 
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/structpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -20,8 +21,11 @@ import (
 const (
 	// maxExactInt is the largest integer below which every integer has a float64 of its own.
 	maxExactInt = 1<<53 - 1
-	// maxJSONDepth bounds the nesting of a json payload.
-	maxJSONDepth = 100
+	// maxPortableDepth is the deepest json payload that every protobuf decoder reads: most stop at
+	// 100 nested messages, and each level of an object takes three.
+	maxPortableDepth = 30
+	// maxPortableBytes keeps a default page below the 4 MiB that gRPC clients accept by default.
+	maxPortableBytes = 2 << 20
 )
 
 // Bytes returns the bytes that a payload stands for; nil only if no form is set. The result may alias p.
@@ -44,10 +48,6 @@ func notNil(b []byte) []byte {
 	return b
 }
 
-func errDepth() error {
-	return Fail(v1.Reason_LIMIT_EXCEEDED, map[string]string{"limit": "json_depth"}, "json payload is nested deeper than %d levels", maxJSONDepth)
-}
-
 func errNumber() error {
 	return Fail(v1.Reason_INVALID_JSON_NUMBER, map[string]string{"limit": "±(2^53-1)"},
 		"a number in a json payload lies beyond ±(2^53-1) and would be changed by JSON readers: send the payload as text")
@@ -56,8 +56,8 @@ func errNumber() error {
 // appendJSON writes v as canonical JSON (RFC 8785): members ordered by the UTF-16 units of their names, shortest escapes, numbers as
 // ECMAScript prints them.
 func appendJSON(b []byte, v *structpb.Value, depth int) ([]byte, error) {
-	if depth > maxJSONDepth {
-		return nil, errDepth()
+	if depth > storage.LimitJSONDepth.Max {
+		return nil, storage.LimitJSONDepth.Exceeded(0)
 	}
 	var err error
 	switch k := v.GetKind().(type) {
@@ -201,6 +201,33 @@ func RecordTo(r *batch.Record, appended storage.Time, enc v1.Encoding) *v1.Fetch
 		out.Headers = append(out.Headers, &v1.Header{Key: string(h.Key), Value: Payload(notNil(h.Value), enc)})
 	}
 	return out
+}
+
+// MakePortable replaces the json payloads of out, which was built from r, with
+// text where binary protobuf clients could not decode them. One such payload
+// would make the whole page unreadable, including its cursor.
+func MakePortable(out *v1.FetchedRecord, r *batch.Record) {
+	large := proto.Size(out) > maxPortableBytes
+	replace := func(p *v1.Payload, stored []byte) {
+		if v := p.GetJson(); v != nil && (large || nestingDepth(v) > maxPortableDepth) {
+			p.Form = &v1.Payload_Text{Text: string(stored)}
+		}
+	}
+	replace(out.GetKey(), r.Key)
+	replace(out.GetValue(), r.Value)
+	for i, h := range out.GetHeaders() {
+		replace(h.GetValue(), r.Headers[i].Value)
+	}
+}
+
+func nestingDepth(v *structpb.Value) (depth int) {
+	for _, child := range v.GetListValue().GetValues() {
+		depth = max(depth, 1+nestingDepth(child))
+	}
+	for _, child := range v.GetStructValue().GetFields() {
+		depth = max(depth, 1+nestingDepth(child))
+	}
+	return depth
 }
 
 // Timestamp converts a time.

@@ -157,7 +157,7 @@ func TestCanonicalJSON(t *testing.T) {
 			t.Errorf("%s, from its text: %v", in, err)
 		}
 	}
-	for depth, good := range map[int]bool{maxJSONDepth: true, maxJSONDepth + 1: false} { // of a value in so many lists
+	for depth, good := range map[int]bool{storage.LimitJSONDepth.Max: true, storage.LimitJSONDepth.Max + 1: false} { // of a value in so many lists
 		v := structpb.NewNullValue()
 		for range depth {
 			v = structpb.NewListValue(&structpb.ListValue{Values: []*structpb.Value{v}})

@@ -213,12 +213,11 @@ func (h Header) check() error {
 	case h.Codec < CodecNone || h.Codec > CodecZstd:
 		return fmt.Errorf("batch codec %d: %w", uint8(h.Codec), ErrUnknownCodec)
 	case uint64(h.PayloadBytes) > storage.MaxBatchBytes-HeaderSize:
-		return fmt.Errorf("batch of %d bytes, limit %d: %w", HeaderSize+uint64(h.PayloadBytes), storage.MaxBatchBytes, storage.ErrTooLarge)
+		return storage.LimitBatch.Exceeded(HeaderSize + int(h.PayloadBytes))
 	case uint64(h.PlainBytes) > storage.MaxBatchBytes-HeaderSize:
-		return fmt.Errorf("batch of %d bytes uncompressed, limit %d: %w",
-			HeaderSize+uint64(h.PlainBytes), storage.MaxBatchBytes, storage.ErrTooLarge)
+		return storage.LimitBatch.Exceeded(HeaderSize + int(h.PlainBytes))
 	case h.Records > storage.MaxBatchRecords:
-		return fmt.Errorf("batch of %d records, limit %d: %w", h.Records, storage.MaxBatchRecords, storage.ErrTooLarge)
+		return storage.LimitRecords.Exceeded(int(h.Records))
 	case h.Records == 0:
 		return fmt.Errorf("batch without a record: %w", storage.ErrInvalid) // it would take no offset
 	case h.Kind == KindControl && h.Records != 1:

@@ -3,6 +3,7 @@ package batch
 import (
 	"encoding/binary"
 	"fmt"
+	"math"
 	"unicode/utf8"
 
 	"github.com/cespare/xxhash/v2"
@@ -59,10 +60,10 @@ func (h *Header) KeylessPosition() storage.Position {
 // for a header key that is not UTF-8.
 func CheckRecord(r *Record) error {
 	if len(r.Headers) > storage.MaxHeaders {
-		return fmt.Errorf("record with %d headers, limit %d: %w", len(r.Headers), storage.MaxHeaders, storage.ErrTooLarge)
+		return storage.LimitHeaders.Exceeded(len(r.Headers))
 	}
 	if len(r.Key) > storage.MaxKeyBytes {
-		return fmt.Errorf("record key of %d bytes, limit %d: %w", len(r.Key), storage.MaxKeyBytes, storage.ErrTooLarge)
+		return storage.LimitKey.Exceeded(len(r.Key))
 	}
 	for i := range r.Headers {
 		if err := checkHeaderKey(r.Headers[i].Key); err != nil {
@@ -74,7 +75,7 @@ func CheckRecord(r *Record) error {
 
 func checkHeaderKey(k []byte) error {
 	if len(k) > storage.MaxHeaderKey {
-		return fmt.Errorf("header key of %d bytes, limit %d: %w", len(k), storage.MaxHeaderKey, storage.ErrTooLarge)
+		return storage.LimitHeaderKey.Exceeded(len(k))
 	}
 	if !utf8.Valid(k) { // the API hands header keys out as text
 		return fmt.Errorf("header key is not UTF-8: %w", storage.ErrInvalid)
@@ -84,7 +85,7 @@ func checkHeaderKey(k []byte) error {
 
 func checkRecordBytes(n int) error {
 	if n > storage.MaxRecordBytes {
-		return fmt.Errorf("record of %d bytes, limit %d: %w", n, storage.MaxRecordBytes, storage.ErrTooLarge)
+		return storage.LimitRecord.Exceeded(n)
 	}
 	return nil
 }
@@ -141,7 +142,7 @@ func (w *walker) next(r *Record) error {
 			return err
 		}
 		if len(r.Key) > storage.MaxKeyBytes {
-			return fmt.Errorf("record key of %d bytes, limit %d: %w", len(r.Key), storage.MaxKeyBytes, storage.ErrTooLarge)
+			return storage.LimitKey.Exceeded(len(r.Key))
 		}
 	}
 	if r.Value, err = w.bytes(); err != nil {
@@ -172,7 +173,7 @@ func (w *walker) next(r *Record) error {
 
 func (w *walker) readHeaders(r *Record, n uint64) (size int, err error) {
 	if n > storage.MaxHeaders {
-		return 0, fmt.Errorf("record with %d headers, limit %d: %w", n, storage.MaxHeaders, storage.ErrTooLarge)
+		return 0, storage.LimitHeaders.Exceeded(int(min(n, math.MaxInt32)))
 	}
 	w.headers = w.headers[:0]
 	for range n {

@@ -53,6 +53,19 @@ const (
 	MaxLabelValue = 1024
 )
 
+// The same limits, as errors name them.
+var (
+	LimitLabels     = storage.Limit{Name: "labels", Subject: "label set", Unit: "labels", Max: MaxLabels}
+	LimitLabelKey   = storage.Limit{Name: "label_key_bytes", Subject: "label key", Unit: "bytes", Max: MaxLabelKey}
+	LimitLabelValue = storage.Limit{Name: "label_value_bytes", Subject: "label value", Unit: "bytes", Max: MaxLabelValue}
+)
+
+// exceeded reports a limit with the bound that it has at the machine's feature level.
+func exceeded(limit storage.Limit, bound, actual int) error {
+	limit.Max = bound
+	return limit.Exceeded(actual)
+}
+
 // ValidLabels reports what is wrong with labels: storage.ErrInvalid or storage.ErrTooLarge, naming the limit.
 func ValidLabels(labels map[string]string) error {
 	return rulesOf(storage.CurrentLevel).validLabels(labels)
@@ -60,16 +73,16 @@ func ValidLabels(labels map[string]string) error {
 
 func (r *rules) validLabels(labels map[string]string) error {
 	if len(labels) > r.maxLabels {
-		return fmt.Errorf("%d labels: a topic has at most %d: %w", len(labels), r.maxLabels, storage.ErrTooLarge)
+		return exceeded(LimitLabels, r.maxLabels, len(labels))
 	}
 	for k, v := range labels {
 		switch {
 		case k == "":
 			return fmt.Errorf("a label key is empty: %w", storage.ErrInvalid)
 		case len(k) > r.maxLabelKey:
-			return fmt.Errorf("label key %.20q... has %d bytes, at most %d: %w", k, len(k), r.maxLabelKey, storage.ErrTooLarge)
+			return fmt.Errorf("%.20q...: %w", k, exceeded(LimitLabelKey, r.maxLabelKey, len(k)))
 		case len(v) > r.maxLabelValue:
-			return fmt.Errorf("label %.40q has a value of %d bytes, at most %d: %w", k, len(v), r.maxLabelValue, storage.ErrTooLarge)
+			return fmt.Errorf("label %.40q: %w", k, exceeded(LimitLabelValue, r.maxLabelValue, len(v)))
 		}
 		if !validUTF8(k) || !validUTF8(v) {
 			return fmt.Errorf("label %.40q is not UTF-8: %w", k, storage.ErrInvalid)

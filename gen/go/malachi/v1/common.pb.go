@@ -33,7 +33,8 @@ const (
 	// `text` where the bytes are UTF-8, else `data`.
 	Encoding_TEXT Encoding = 1
 	// `json` where the bytes are a JSON object or list, however it is spelled, or another value in canonical form; else as TEXT does, also where a
-	// float64 does not have every digit of a number.
+	// float64 does not have every digit of a number. This applies to keys and headers too: the key `4711` arrives as `json`.
+	// Over binary protobuf, payloads nested deeper than 30 levels or larger than 2 MiB when encoded arrive as `text`.
 	Encoding_JSON Encoding = 2
 	// `data` always.
 	Encoding_DATA Encoding = 3
@@ -147,6 +148,8 @@ const (
 	Reason_DEADLINE Reason = 47
 	// The range waits for something that the message names; `malachi range list --blocked` lists all of them.
 	Reason_RANGE_BLOCKED Reason = 48
+	// The `Malachi-Cluster` header of the request names another cluster than this broker's. Nothing was done. Use another broker.
+	Reason_WRONG_CLUSTER Reason = 49
 	// The cursor lies before data that was lost, and the caller asked to fail there. Go on without `fail_on_gap`.
 	Reason_DATA_LOST Reason = 60
 	// The cursor lies before data that retention has deleted, and the caller asked to fail there. Go on without `fail_on_gap`.
@@ -203,6 +206,7 @@ var (
 		46:  "SHUTTING_DOWN",
 		47:  "DEADLINE",
 		48:  "RANGE_BLOCKED",
+		49:  "WRONG_CLUSTER",
 		60:  "DATA_LOST",
 		61:  "DATA_TRIMMED",
 		62:  "DATA_CORRUPT",
@@ -245,6 +249,7 @@ var (
 		"SHUTTING_DOWN":       46,
 		"DEADLINE":            47,
 		"RANGE_BLOCKED":       48,
+		"WRONG_CLUSTER":       49,
 		"DATA_LOST":           60,
 		"DATA_TRIMMED":        61,
 		"DATA_CORRUPT":        62,
@@ -569,7 +574,7 @@ func (x *Record) GetTime() *timestamppb.Timestamp {
 type ErrorDetail struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Reason Reason                 `protobuf:"varint,1,opt,name=reason,proto3,enum=malachi.v1.Reason" json:"reason,omitempty"`
-	// What the reason is about: "topic", "limit", "limit_bytes", "actual_bytes", "nearest_cursor", "config_key" … "request_id" is that of the answer's header
+	// What the reason is about: "topic", "limit", "limit_bytes", "actual_bytes", "record_index", "stored_records", "nearest_cursor", "config_key" … "request_id" is that of the answer's header
 	// X-Request-Id and of the broker's log lines about the call.
 	Metadata map[string]string `protobuf:"bytes,2,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Set when the same call may succeed later.
@@ -803,7 +808,7 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x04TEXT\x10\x01\x12\b\n" +
 	"\x04JSON\x10\x02\x12\b\n" +
 	"\x04DATA\x10\x03\x12\a\n" +
-	"\x03RAW\x10\x04*\xfe\x05\n" +
+	"\x03RAW\x10\x04*\x91\x06\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10INVALID_ARGUMENT\x10\x01\x12\x16\n" +
@@ -836,7 +841,8 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x0eSTORAGE_FAILED\x10-\x12\x11\n" +
 	"\rSHUTTING_DOWN\x10.\x12\f\n" +
 	"\bDEADLINE\x10/\x12\x11\n" +
-	"\rRANGE_BLOCKED\x100\x12\r\n" +
+	"\rRANGE_BLOCKED\x100\x12\x11\n" +
+	"\rWRONG_CLUSTER\x101\x12\r\n" +
 	"\tDATA_LOST\x10<\x12\x10\n" +
 	"\fDATA_TRIMMED\x10=\x12\x10\n" +
 	"\fDATA_CORRUPT\x10>\x12\x12\n" +

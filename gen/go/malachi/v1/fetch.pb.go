@@ -638,7 +638,10 @@ type GetCursorRequest struct {
 	Cursor string `protobuf:"bytes,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// What a reader of RAW has had of the page behind `cursor`. The answer is the place behind that: from there nothing comes twice, and only gaps in what it has not had
 	// are told.
-	Delivered     []*Delivered `protobuf:"bytes,4,rep,name=delivered,proto3" json:"delivered,omitempty"`
+	Delivered []*Delivered `protobuf:"bytes,4,rep,name=delivered,proto3" json:"delivered,omitempty"`
+	// Resolve `earliest` or a past time from this broker's cached metadata. Use it as a last resort when the metadata has
+	// no quorum: the cursor may belong to a topic that has been deleted since.
+	AllowStale    bool `protobuf:"varint,5,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -699,6 +702,13 @@ func (x *GetCursorRequest) GetDelivered() []*Delivered {
 		return x.Delivered
 	}
 	return nil
+}
+
+func (x *GetCursorRequest) GetAllowStale() bool {
+	if x != nil {
+		return x.AllowStale
+	}
+	return false
 }
 
 // Delivered says that of the batches whose headers name this slice everything below an offset was read.
@@ -864,12 +874,14 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\fheartbeat_ms\x18\b \x01(\x05R\vheartbeatMs\"`\n" +
 	"\x11SubscribeResponse\x12-\n" +
 	"\x04page\x18\x01 \x01(\v2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n" +
-	"\theartbeat\x18\x02 \x01(\bR\theartbeat\"\xa6\x01\n" +
+	"\theartbeat\x18\x02 \x01(\bR\theartbeat\"\xc7\x01\n" +
 	"\x10GetCursorRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n" +
 	"\x05start\x18\x02 \x01(\v2\x19.malachi.v1.StartPositionR\x05start\x12\x16\n" +
 	"\x06cursor\x18\x03 \x01(\tR\x06cursor\x123\n" +
-	"\tdelivered\x18\x04 \x03(\v2\x15.malachi.v1.DeliveredR\tdelivered\"O\n" +
+	"\tdelivered\x18\x04 \x03(\v2\x15.malachi.v1.DeliveredR\tdelivered\x12\x1f\n" +
+	"\vallow_stale\x18\x05 \x01(\bR\n" +
+	"allowStale\"O\n" +
 	"\tDelivered\x12*\n" +
 	"\x05slice\x18\x01 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\"E\n" +
