@@ -145,7 +145,7 @@ func AsError(op string, err error) *Error {
 		return e
 	}
 	e.Message, e.local = ce.Message(), !ce.IsRemote()
-	e.OutcomeUnknown = e.OutcomeUnknown && !(ce.IsRemote() && refusal(ce.Code()))
+	e.OutcomeUnknown = e.OutcomeUnknown && !(ce.IsRemote() && refusal(ce.Code())) && ce.Code() != connect.CodePermissionDenied
 	for _, d := range ce.Details() {
 		m, err := connectproto.UnmarshalErrorDetail(d)
 		if err != nil {

@@ -182,11 +182,7 @@ func boundedBodies(h http.Handler, bytes int64) http.Handler {
 		defer held.release()
 		r = r.WithContext(context.WithValue(r.Context(), holdKey{}, held))
 		if r.Body != nil && r.Body != http.NoBody && r.ContentLength != 0 {
-			body := &patientBody{ReadCloser: r.Body, control: http.NewResponseController(w), held: held}
-			r.Body = body
-			if r.ProtoMajor == 1 {
-				defer body.discardExcess()
-			}
+			r.Body = &patientBody{ReadCloser: r.Body, control: http.NewResponseController(w), held: held, http1: r.ProtoMajor == 1}
 		}
 		h.ServeHTTP(w, r)
 	})
@@ -224,22 +220,22 @@ type patientBody struct {
 	control *http.ResponseController
 	until   time.Time
 	held    *hold
+	http1   bool
 }
 
 // discardTimeout bounds how long the rest of an oversized body is read.
-const discardTimeout = 2 * time.Second
+const discardTimeout = 5 * time.Second
 
-// discardExcess drains a body that was refused for its size. Many HTTP/1.1
-// clients read the response only after sending everything; closing earlier
-// would give them a connection reset instead of the error.
-func (b *patientBody) discardExcess() {
-	if b.held.taken.Load() <= maxMessageBytes {
-		return
+// Close first drains a body that was refused for its size. Many HTTP/1.1 clients
+// read the response only after sending everything, and would get a connection
+// reset instead of the error.
+func (b *patientBody) Close() error {
+	if b.http1 && b.held.taken.Load() > maxMessageBytes && b.control.SetReadDeadline(time.Now().Add(discardTimeout)) == nil {
+		if _, err := io.Copy(io.Discard, b.ReadCloser); err == nil { // else the server closes the connection
+			_ = b.control.SetReadDeadline(time.Time{})
+		}
 	}
-	b.held.release()
-	if b.control.SetReadDeadline(time.Now().Add(discardTimeout)) == nil {
-		_, _ = io.Copy(io.Discard, b.ReadCloser) // after a failure the server closes the connection
-	}
+	return b.ReadCloser.Close()
 }
 
 // Read implements io.Reader.

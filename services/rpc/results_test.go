@@ -1,9 +1,13 @@
 package rpc
 
 import (
+	"bufio"
+	"bytes"
 	"context"
 	"errors"
 	"log/slog"
+	"net"
+	"net/http"
 	"net/http/httptest"
 	"slices"
 	"testing"
@@ -37,5 +41,24 @@ func TestResultsTravelWithTheError(t *testing.T) {
 		if ce, ok := errors.AsType[*connect.Error](err); !ok || ce.Code() != connect.CodeUnavailable || len(ce.Details()) != c.details {
 			t.Errorf("%d records: %v, want %d details", c.records, err, c.details)
 		}
+	}
+}
+
+// Like Python's urllib, the caller reads nothing before it has sent everything.
+func TestOversizedRequestGetsItsError(t *testing.T) {
+	server := httptest.NewServer(Handler(Services{Produce: failingProducer{}}, Deps{Logger: slog.New(slog.DiscardHandler)}))
+	defer server.Close()
+	conn, err := net.Dial("tcp", server.Listener.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	req, _ := http.NewRequest(http.MethodPost, server.URL+malachiv1connect.ProduceServiceProduceProcedure, bytes.NewReader(make([]byte, 40<<20)))
+	req.Header.Set("Content-Type", "application/json")
+	if err := req.Write(conn); err != nil {
+		t.Fatal(err)
+	}
+	if res, err := http.ReadResponse(bufio.NewReader(conn), req); err != nil || res.StatusCode != http.StatusTooManyRequests {
+		t.Errorf("%v, %v", res, err)
 	}
 }

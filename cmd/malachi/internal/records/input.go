@@ -84,7 +84,11 @@ func (in *input) whole(line []byte) (client.Record, error) {
 // number below 2^53 it gives the digits: 5.0 and 5e0 are the key 5, for programs write one number in several ways.
 func jsonField(object []byte, path string) ([]byte, error) {
 	if !bytes.HasPrefix(bytes.TrimSpace(object), []byte("{")) || !json.Valid(object) {
-		return nil, exit.Usage("it is not a whole JSON object: write one a line (jq -c '.[]' does that to a list)")
+		const advice = "it is not a whole JSON object: write one a line (jq -c '.[]' does that to a list)"
+		if err := json.Unmarshal(object, new(json.RawMessage)); err != nil {
+			return nil, exit.Usage("%s: %w", advice, err)
+		}
+		return nil, exit.Usage("%s", advice)
 	}
 	at := findField(object, path)
 	if !utf8.Valid(at) || at == nil && !utf8.Valid(object) {
