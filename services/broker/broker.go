@@ -67,6 +67,7 @@ type Broker struct {
 	members   *membership.Membership
 	presence  *membership.Presence // who is there, for whatever decides by it
 	meta      membership.Meta      // what this broker tells of itself
+	health    *monitor
 	services  rpc.Services
 	groups    *groups.Service
 	telemetry *telemetry.Telemetry
@@ -226,7 +227,7 @@ func (b *Broker) startAgain() { b.againOnce.Do(func() { close(b.again) }) }
 // compose wires the parts together.
 func (b *Broker) compose(context.Context) error {
 	b.tier = b.newTier()
-	b.replicas = replica.New(replica.Config{Self: b.self, Boot: b.boot}, replica.Deps{
+	b.replicas = replica.New(replica.Config{Self: b.self, Boot: b.boot, ProducerExpiry: b.cfg.ProducerExpiry}, replica.Deps{
 		Store: b.store, Logger: b.log, Peers: b.net.peers, StillOpen: b.stillOpen,
 		AskPass:         func(id storage.SegmentID, why replication.Reason) { b.coord.AskPass(id, why) },
 		StartAgain:      b.startAgain,
@@ -241,10 +242,10 @@ func (b *Broker) compose(context.Context) error {
 		Self: b.self, Store: b.store, Objects: b.tier.Buckets, Logger: b.log, Peer: func(id storage.BrokerID) (heal.Peer, error) { return wire.NewRemote(b.net.peers, id) },
 	})
 	b.coord = coordinator.New(coordinator.Config{Self: b.self, Boot: b.boot, EagerHeads: b.cfg.EagerHeads, SplitAfter: b.cfg.SplitAfter}, coordinator.Deps{
-		ControlPlane: b.cp, Brokers: b.brokers, Absent: b.absent, Unreached: b.presence.Unreached, Peers: b.net.peers, Copies: b.copies, Local: b.replicas, Store: b.store, Logger: b.log, Replicas: b.way,
+		ControlPlane: b.cp, Brokers: b.brokers, Absent: b.absent, Peers: b.net.peers, Copies: b.copies, Local: b.replicas, Store: b.store, Logger: b.log, Replicas: b.way,
 		Farewell: b.tier.Manifests.Farewell, CheckObject: b.tier.Audit.Spares,
 	})
-	b.router = replica.NewRouter(b.replicas, replica.RouterDeps{Cold: b.tier.Buckets, Away: func(id storage.BrokerID) bool { return b.absent(id) > 0 }, Damaged: b.coord.Damaged})
+	b.router = replica.NewRouter(b.replicas, replica.RouterDeps{Cold: b.tier.Buckets, Away: b.isImpaired, Damaged: b.coord.Damaged})
 	traceWrite, traceRead := b.telemetry.Traces()
 	pages := fetch.New(fetch.Deps{
 		Self: b.self, Topics: b.cp, Replicas: b.router, API: b.apiOf, Servers: b.servers, Blocked: b.coord.Blocked, Closing: b.closing, Observe: b.telemetry.Fetched, Trace: traceRead,
@@ -259,6 +260,7 @@ func (b *Broker) compose(context.Context) error {
 			Buckets: b.cfg.buckets(),
 		}),
 	}
+	b.services = gateServices(b.services, b.health.WhileHealthy)
 	return b.telemetry.Observe(telemetry.Gauges{
 		Journal: b.store.Stats, StorageFailed: func() bool { return b.store.Failed() != nil }, DiskFull: b.anyFull,
 		Disk: b.disk, DiskReserve: b.store.CheckSpace, Serving: func() int { return len(b.replicas.Serving()) }, Topics: func() int { return coordinated(b.cp.Status().Vnodes) },
@@ -291,7 +293,7 @@ func (b *Broker) servers() []string {
 	for _, r := range b.cp.State().Brokers {
 		switch url := b.apiOf(r.ID); {
 		case url == "":
-		case b.absent(r.ID) > 0:
+		case b.isImpaired(r.ID):
 			away = append(away, url)
 		default:
 			there = append(there, url)
@@ -403,12 +405,18 @@ func (l local) Blocked(id storage.RangeID) string { return l.b.coord.Blocked(id)
 
 // States of a broker, as other brokers and people are told.
 const (
-	stateServing = "serving"
-	stateFailed  = "storage_failed"
-	stateFull    = "disk_full"
+	stateServing  = "serving"
+	stateFailed   = "storage_failed"
+	stateFull     = "disk_full"
+	stateHung     = "disk_hung"
+	stateDegraded = "degraded"
 )
 
 func (l local) State() admin.State {
+	monitored := l.b.front.opened.Load()
+	if monitored && l.b.health.DiskHung() { // before anything touches the disk
+		return admin.State{Name: stateHung}
+	}
 	s := admin.State{Name: stateServing}
 	s.DiskFree, s.DiskTotal = l.b.disk()
 	switch {
@@ -416,6 +424,8 @@ func (l local) State() admin.State {
 		s.Name = stateFailed
 	case l.b.diskFull(), l.b.raftFull.Load():
 		s.Name = stateFull
+	case monitored && l.b.health.Reason(l.b.self) != "":
+		s.Name = stateDegraded
 	}
 	return s
 }

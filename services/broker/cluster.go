@@ -69,6 +69,10 @@ func (l local) AllBlocked(ctx context.Context) (blocked map[storage.RangeID]stri
 	blocked = l.b.coord.AllBlocked()
 	answered := map[storage.BrokerID]bool{l.b.self: true}
 	var mu sync.Mutex // of the two above
+	// Concurrently, because one silent broker uses up the whole timeout.
+	var led map[uint32]bool
+	var quorums sync.WaitGroup
+	quorums.Go(func() { led = l.b.haveQuorum(ctx) })
 	l.b.askOthers(func(id storage.BrokerID, c *connect.Client) {
 		part, err := blockedOf(ctx, c)
 		if err != nil {
@@ -80,7 +84,7 @@ func (l local) AllBlocked(ctx context.Context) (blocked map[storage.RangeID]stri
 		answered[id] = true
 		maps.Copy(blocked, part)
 	})
-	led := l.b.haveQuorum(ctx)
+	quorums.Wait()
 	return blocked, silent(l.b.cp.Vnodes(), led, before, l.b.vnodeLeaders(), answered), nil
 }
 
@@ -115,12 +119,9 @@ func blockedOf(ctx context.Context, c *connect.Client) (map[storage.RangeID]stri
 func (b *Broker) askOthers(f func(storage.BrokerID, *connect.Client)) {
 	var group sync.WaitGroup
 	defer group.Wait()
-	for _, r := range b.cp.State().Brokers {
-		if r.ID == b.self || r.Boot == 0 || b.absent(r.ID) > 0 {
-			continue
-		}
-		if c, err := b.net.peers.Client(r.ID); err == nil {
-			group.Go(func() { f(r.ID, c) })
+	for _, id := range b.listLivePeers() {
+		if c, err := b.net.peers.Client(id); err == nil {
+			group.Go(func() { f(id, c) })
 		}
 	}
 }
@@ -216,6 +217,9 @@ func (l local) Resolve(ctx context.Context, id storage.SegmentID, lostFrom *stor
 // Waits is what a drain or decommission of a broker still waits for, and whether gossip with it does.
 func (l local) Waits(r root.Broker) []string {
 	out := untilGone(r, l.b.waits(r))
+	if reason := l.b.health.Reason(r.ID); reason != "" {
+		out = append(out, "repair (degraded: "+reason+")")
+	}
 	if why := l.b.unseen(r.ID); why != "" {
 		out = append(out, why)
 	}

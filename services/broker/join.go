@@ -84,6 +84,7 @@ func (b *Broker) openMembership(ctx context.Context, met founding.Outcome) (err 
 		return portError("gossip", n.gossip, fmt.Errorf("gossip: %w", err))
 	}
 	b.presence = b.watchOthers()
+	b.health = b.newMonitor()
 	for _, k := range met.Known {
 		b.members.Learn(k.Broker, 0, k.RPC, k.Raft, k.Gossip)
 	}
@@ -138,7 +139,7 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 	deps := controlplane.Deps{
 		Logger: b.log, Addresses: b.members, Absent: b.absent, Attributes: b.cfg.Attributes,
 		Alive: func(id storage.BrokerID) bool { return b.absent(id) == 0 }, Probe: b.askReplica, Ask: b.askNumbers,
-		ChooseVoters: b.chooseVoters, Raised: b.noteLevel,
+		ChooseVoters: b.chooseVoters, Raised: b.noteLevel, Impaired: b.health.Impaired,
 		FenceTopic: func(ctx context.Context, t *metadata.Topic) error { return b.coord.FenceTopic(ctx, t) },
 	}
 	if b.net.mutual() {

@@ -175,6 +175,7 @@ func (n *network) registered(b *Broker) {
 		intrav1connect.RegisterClusterServiceHandler(s, b.founding)
 		intrav1connect.RegisterGroupServiceHandler(s, groupServer{b})
 		intrav1connect.RegisterReplicaServiceHandler(s, replica.NewServer(b.replicas, b.tier.Audit.SeeObject))
+		intrav1connect.RegisterHealthServiceHandler(s, b.health)
 		intrav1connect.RegisterCoordinatorServiceHandler(s, coordinator.NewServer(b.coord))
 	}))
 }

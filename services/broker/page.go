@@ -82,6 +82,8 @@ func (b *Broker) show(o *overview, prefix, after string) {
 		e := pageBroker{ID: m.ID.String(), State: m.State.String()}
 		if b.absent(m.ID) > 0 {
 			e.State += ", away"
+		} else if reason := b.health.Reason(m.ID); reason != "" {
+			e.State += ", degraded: " + reason
 		}
 		if at := m.Addresses["ops"]; at != "" {
 			e.Ops = b.net.scheme() + "://" + at

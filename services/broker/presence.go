@@ -109,8 +109,9 @@ func (b *Broker) brokers() []placement.Broker {
 		}
 		out = append(out, placement.Broker{
 			ID: r.ID, Attributes: r.Attributes, Absent: b.absent(r.ID) > 0, Draining: r.State != root.BrokerActive, Skewed: skewed[r.ID],
-			Failed: told[r.ID] == stateFailed || r.ID == b.self && b.store.Failed() != nil,
-			Full:   told[r.ID] == stateFull || r.ID == b.self && b.anyFull(),
+			Failed:   told[r.ID] == stateFailed || r.ID == b.self && b.store.Failed() != nil,
+			Full:     told[r.ID] == stateFull || r.ID == b.self && b.anyFull(),
+			Degraded: b.health.Reason(r.ID) != "",
 		})
 	}
 	return out

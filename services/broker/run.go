@@ -43,6 +43,7 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	loops.Go(func() error { return b.replicas.Run(loopsCtx) })
 	loops.Go(func() error { return b.refresh(loopsCtx) })
 	loops.Go(func() error { return b.retire(loopsCtx) })
+	loops.Go(func() error { b.monitorHealth(loopsCtx); return nil })
 	loops.Go(func() error { b.tier.Run(loopsCtx); return nil })
 	loops.Go(func() error { b.groups.Run(loopsCtx); return nil })
 	loops.Go(func() error { b.groups.Count(loopsCtx); return nil })
@@ -222,6 +223,12 @@ func keysDiffer(at string) string {
 func (b *Broker) Ready() error {
 	if err := b.starting(); err != nil {
 		return err
+	}
+	if b.health.DiskHung() { // before anything touches the disk
+		return errors.New("a disk of this broker does not complete writes")
+	}
+	if reason := b.health.Reason(b.self); reason != "" {
+		return errors.New("this broker is degraded: " + reason)
 	}
 	st := b.cp.Status()
 	switch {

@@ -152,6 +152,9 @@ type Deps struct {
 	// Alive reports whether a broker seems to run. It must not block. A suspicion only delays a change of a group's members.
 	// Default: all do.
 	Alive func(storage.BrokerID) bool
+	// Impaired reports whether a broker, which may be this one, runs but should
+	// not lead a group. It must not block. Default: none is.
+	Impaired func(storage.BrokerID) bool
 	// Probe asks a broker for its replica of a group, before the group's members change: ControlPlane.Replica there answers. A boot of 0 without an error
 	// says that the broker runs, and its build can tell no more. ctx bounds it. Default: Alive is believed.
 	Probe func(ctx context.Context, b storage.BrokerID, group uint64, number uint32) (storage.Boot, error)

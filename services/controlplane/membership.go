@@ -31,6 +31,7 @@ type groupView struct {
 	members voters.Members
 	waits   string
 	since   time.Time // of the last change of members or leader
+	changed time.Time // when the present members were first seen
 	read    time.Time // when the members were asked for last
 	silent  time.Time // since when nobody tells them; zero: they are known
 	out     bool      // this broker's replica was taken out
@@ -106,6 +107,9 @@ const (
 	askPause = 5 * time.Second
 	// readEvery is how often a broker makes sure that it is still a member of a group that another one leads.
 	readEvery = 30 * time.Second
+	// thirdVoterTimeout is how long two voters wait for a third before one of
+	// them gives up its vote.
+	thirdVoterTimeout = 30 * time.Second
 )
 
 // keepMembers is the membership loop: for each group that this broker leads it makes one change after the other until all is as it
@@ -211,7 +215,10 @@ func (c *ControlPlane) lookAtGroup(ctx context.Context, r replica) bool {
 		if v.shared && len(v.members.Voters) == 1 {
 			return c.renew(ctx, r.shard)
 		}
-		ch, waits := c.next(ctx, r, self, v)
+		ch, waits := c.planStepDown(r.shard, v), ""
+		if ch.Kind == voters.None {
+			ch, waits = c.next(ctx, r, self, v)
+		}
 		c.groups.update(r.shard, func(v *groupView) { v.waits = waits })
 		if ch.Kind == voters.None {
 			if ch = c.balance(r.shard, v, waits); ch.Kind == voters.None {
@@ -252,6 +259,9 @@ func (c *ControlPlane) readMembers(ctx context.Context, r replica) (groupView, b
 				v.silent = time.Now()
 			}
 		} else {
+			if v.changed.IsZero() || members.Version != v.members.Version {
+				v.changed = time.Now()
+			}
 			v.members, v.read, v.silent = members, time.Now(), time.Time{}
 			v.shared = v.shared || len(v.members.Voters) > 1
 		}
@@ -264,6 +274,7 @@ func (c *ControlPlane) readMembers(ctx context.Context, r replica) (groupView, b
 func (c *ControlPlane) next(ctx context.Context, r replica, self voters.Replica, v groupView) (voters.Change, string) {
 	st := c.root.state.Load()
 	s := c.sight(r, self, st)
+	s.AwaitThird = time.Since(v.changed) < min(thirdVoterTimeout, c.cfg.ReplaceAfter)
 	ch, waits := voters.Plan(v.members, s)
 	if ch.Kind == voters.Follow || ch.Kind == voters.None && waits == "" {
 		return ch, waits // it changes no vote
@@ -335,6 +346,31 @@ func (c *ControlPlane) runs(ctx context.Context, shard uint64, r voters.Replica,
 	return known && boot == b.Boot
 }
 
+// planStepDown transfers the leadership of a group away from this broker while
+// it is impaired. Raft may still work where the coordinator's calls do not.
+func (c *ControlPlane) planStepDown(shard uint64, v groupView) voters.Change {
+	// A pending transfer blocks proposals, so leave time between attempts.
+	if c.canLead(c.id.Broker) || time.Since(v.since) < 2*c.cfg.ElectionTimeout {
+		return voters.Change{}
+	}
+	st := c.root.state.Load()
+	to, ok := preferredLeader(shard, v.members, st, c.canLead)
+	if !ok { // it can call nobody, so all others look impaired from here
+		to, ok = preferredLeader(shard, v.members, st, func(b storage.BrokerID) bool {
+			return b != c.id.Broker && c.alive(b)
+		})
+	}
+	if !ok {
+		return voters.Change{}
+	}
+	c.groups.update(shard, func(v *groupView) { v.since = time.Now() })
+	return voters.Change{Kind: voters.Transfer, Replica: to}
+}
+
+func (c *ControlPlane) canLead(b storage.BrokerID) bool {
+	return c.alive(b) && (c.deps.Impaired == nil || !c.deps.Impaired(b))
+}
+
 // balance moves the leadership of a group that has been left in peace for a while to the voter that should have it. If this broker sees fewer of the voters
 // than Raft needs to have come this far, its calls don't reach them: another one is to lead, one after the other until one sees more.
 func (c *ControlPlane) balance(shard uint64, v groupView, waits string) voters.Change {
@@ -348,7 +384,7 @@ func (c *ControlPlane) balance(shard uint64, v groupView, waits string) voters.C
 	if waits != "" && !deaf || time.Since(v.since) < c.cfg.BalanceAfter {
 		return voters.Change{}
 	}
-	to, ok := preferredLeader(shard, v.members, c.root.state.Load(), c.alive)
+	to, ok := preferredLeader(shard, v.members, c.root.state.Load(), c.canLead)
 	if deaf {
 		others := slices.DeleteFunc(slices.Clone(v.members.Voters), func(r voters.Replica) bool { return r.Broker == c.id.Broker })
 		if ok = len(others) > 0; ok {

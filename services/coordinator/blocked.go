@@ -1,9 +1,13 @@
 package coordinator
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
+	"slices"
 
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -29,7 +33,7 @@ func (c *Coordinator) Blocked(id storage.RangeID) string {
 	return ""
 }
 
-// AllBlocked is what each range of this broker's loops waits for that is blocked, or takes no records for want of room.
+// AllBlocked is what each range of this broker's loops waits for that is blocked, or whose open segment takes no records.
 func (c *Coordinator) AllBlocked() map[storage.RangeID]string {
 	c.mu.Lock()
 	all := maps.Clone(c.blocked)
@@ -37,16 +41,58 @@ func (c *Coordinator) AllBlocked() map[storage.RangeID]string {
 	for id := range all {
 		all[id] = c.Blocked(id)
 	}
-	maps.DeleteFunc(all, func(_ storage.RangeID, by string) bool { return by == "" })
 	brokers := c.known()
 	for t := range c.topics(true) {
 		for _, r := range t.Owners() {
-			if r.Open != nil && all[r.ID] == "" && brokers[r.Open.Primary()].Full {
-				all[r.ID] = fmt.Sprintf("the disk of broker %s, which heads it, is full: it is read, and written once there is room", r.Open.Primary())
+			if r.Open != nil && all[r.ID] == "" {
+				all[r.ID] = c.explainHead(r.Open, brokers[r.Open.Primary()])
 			}
 		}
 	}
+	for _, l := range c.deps.Local.Serving() {
+		all[l.Segment.Range] = cmp.Or(all[l.Segment.Range], l.Blocked)
+	}
+	maps.DeleteFunc(all, func(_ storage.RangeID, by string) bool { return by == "" })
 	return all
+}
+
+// explainHead returns why an open segment takes no records, or "".
+func (c *Coordinator) explainHead(seg *metadata.Segment, primary placement.Broker) string {
+	switch {
+	case primary.Full:
+		return fmt.Sprintf("the disk of broker %s, which heads it, is full: it is read, and written once there is room", primary.ID)
+	case primary.Degraded:
+		return fmt.Sprintf("its primary, broker %s, is degraded: see malachi cluster status", primary.ID)
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.unconfirmed[seg.ID]
+}
+
+// recordOpenResult remembers whether the replicas of a segment could be opened.
+func (c *Coordinator) recordOpenResult(id storage.SegmentID, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if err == nil {
+		delete(c.unconfirmed, id)
+	} else {
+		c.unconfirmed[id] = "its new segment could not be opened yet: " + storage.Text(err)
+	}
+}
+
+// retryUnconfirmed opens or replaces the segments that could not be opened,
+// without waiting for a producer to ask.
+func (c *Coordinator) retryUnconfirmed() {
+	c.mu.Lock()
+	ids := slices.Collect(maps.Keys(c.unconfirmed))
+	c.mu.Unlock()
+	for _, id := range ids {
+		if c.leads(id.Range.Topic) && c.stillOpen(id) {
+			c.startHead(id.Range)
+		} else {
+			c.recordOpenResult(id, nil)
+		}
+	}
 }
 
 func (c *Coordinator) setBlocked(id storage.RangeID, by string) {

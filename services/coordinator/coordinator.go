@@ -156,8 +156,6 @@ type Deps struct {
 	CheckObject func(context.Context, *metadata.Segment) error
 	// Absent is for how long nothing was seen of a broker.
 	Absent func(storage.BrokerID) time.Duration
-	// Unreached is told of a broker that a call got no answer from, though it may be there. It must not block. Nil: nobody is told.
-	Unreached func(storage.BrokerID)
 	// Farewell is told of a deleted topic before it is forgotten; if it fails the topic stays and is tried again. Nil: nobody is told.
 	Farewell func(context.Context, *metadata.Topic) error
 	Copies   Copies
@@ -188,14 +186,13 @@ type Coordinator struct {
 	firsts  chan struct{}                                      // bounds how many first segments are opened at once
 	avoid   map[storage.RangeID]map[storage.BrokerID]time.Time // not to be placed there until then
 	asked   map[storage.SegmentID]time.Time                    // when this broker last asked for a pass
+
+	unconfirmed map[storage.SegmentID]string // why the replicas of an open segment could not be opened
 }
 
 // New returns a coordinator. It does no I/O.
 func New(cfg Config, deps Deps) *Coordinator {
 	cfg.setDefaults()
-	if deps.Unreached == nil {
-		deps.Unreached = func(storage.BrokerID) {}
-	}
 	if deps.Now == nil {
 		deps.Now = time.Now
 	}
@@ -203,7 +200,7 @@ func New(cfg Config, deps Deps) *Coordinator {
 		cfg: cfg, deps: deps, log: deps.Logger, desk: desk.New(cfg.Workers), opens: make(chan struct{}, cfg.Workers), blocked: map[storage.RangeID]string{},
 		firsts: make(chan struct{}, cfg.Workers), busy: map[string]bool{}, changes: map[storage.RangeID]chan struct{}{},
 		avoid: map[storage.RangeID]map[storage.BrokerID]time.Time{}, history: history{settle: cfg.SettleTime, rolled: map[storage.RangeID]time.Time{}},
-		asked: map[storage.SegmentID]time.Time{},
+		asked: map[storage.SegmentID]time.Time{}, unconfirmed: map[storage.SegmentID]string{},
 	}
 	c.upkeep = upkeep.New(upkeep.Deps{
 		Self: cfg.Self, Boot: cfg.Boot, ControlPlane: deps.ControlPlane, Topics: c.topics(false), Own: deps.Replicas(cfg.Self), Local: deps.Local, Copies: deps.Copies,

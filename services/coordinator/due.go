@@ -24,7 +24,7 @@ type situation struct {
 // while there are no brokers for the next one. What only its primary knows (size, age, want of a quorum) comes by RequestPass.
 func (s *situation) due(seg *metadata.Segment) replication.Reason {
 	primary := s.brokers[seg.Primary()]
-	there, roomy := able(seg.Replicas, s.brokers)
+	there, writable := able(seg.Replicas, s.brokers)
 	switch {
 	case s.boot != seg.PrimaryBoot():
 		return replication.ReasonRestart
@@ -35,20 +35,20 @@ func (s *situation) due(seg *metadata.Segment) replication.Reason {
 	case there < int(seg.Quorum): // its primary finds that out only when somebody writes
 		return replication.ReasonPrimaryGone
 	}
-	full, draining := primary.Full || roomy < int(seg.Quorum), false
+	impaired, draining := !primary.Writable() || writable < int(seg.Quorum), false
 	for _, b := range seg.Replicas {
 		draining = draining || s.brokers[b].Draining
 	}
-	if !full && !draining && !s.resize {
+	if !impaired && !draining && !s.resize {
 		return ""
 	}
 	policy, next, err := s.next()
 	if err != nil {
 		return ""
 	}
-	_, roomy = able(next, s.brokers)
+	_, writable = able(next, s.brokers)
 	switch {
-	case draining, full && roomy >= policy.Quorum() && !s.brokers[next[0]].Full:
+	case draining, impaired && writable >= policy.Quorum() && s.brokers[next[0]].Writable():
 		return replication.ReasonDrain
 	case s.resize:
 		return replication.ReasonUnderReplicated
@@ -56,17 +56,17 @@ func (s *situation) due(seg *metadata.Segment) replication.Reason {
 	return ""
 }
 
-// able counts who of a set can follow, and who of them has room.
-func able(set []storage.BrokerID, brokers map[storage.BrokerID]placement.Broker) (there, roomy int) {
+// able counts who of a set can follow, and who of them is writable.
+func able(set []storage.BrokerID, brokers map[storage.BrokerID]placement.Broker) (there, writable int) {
 	for _, id := range set {
 		if b, known := brokers[id]; known && !b.Absent && !b.Failed {
 			there++
-			if !b.Full {
-				roomy++
+			if b.Writable() {
+				writable++
 			}
 		}
 	}
-	return there, roomy
+	return there, writable
 }
 
 // rollEvery bounds how often a range is rolled because its set is too small (INV-M8).

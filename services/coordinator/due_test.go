@@ -17,6 +17,7 @@ func TestWhatIsDueForAPass(t *testing.T) {
 	with := func(x placement.Broker, f func(*placement.Broker)) placement.Broker { f(&x); return x }
 	absent, failed := func(b *placement.Broker) { b.Absent = true }, func(b *placement.Broker) { b.Failed = true }
 	full, drains := func(b *placement.Broker) { b.Full = true }, func(b *placement.Broker) { b.Draining = true }
+	degraded := func(b *placement.Broker) { b.Degraded = true }
 	for _, c := range []struct {
 		name    string
 		brokers []placement.Broker
@@ -33,6 +34,10 @@ func TestWhatIsDueForAPass(t *testing.T) {
 		{"its quorum is gone", []placement.Broker{a, with(b, absent), with(c, failed)}, 0, false, nil, replication.ReasonPrimaryGone},
 		{"its primary is full", []placement.Broker{with(a, full), b, c, d}, 0, false, []storage.BrokerID{brokerB, brokerC, brokerD}, replication.ReasonDrain},
 		{"its quorum is full", []placement.Broker{a, with(b, full), with(c, full), d}, 0, false, []storage.BrokerID{brokerA, brokerD}, replication.ReasonDrain},
+		{"its primary is degraded", []placement.Broker{with(a, degraded), b, c}, 0, false,
+			[]storage.BrokerID{brokerB, brokerC, brokerA}, replication.ReasonDrain},
+		{"a follower is degraded", []placement.Broker{a, with(b, degraded), c}, 0, false,
+			[]storage.BrokerID{brokerA, brokerC, brokerB}, ""},
 		{"all are full", []placement.Broker{with(a, full), with(b, full), with(c, full)}, 0, false, []storage.BrokerID{brokerB, brokerC, brokerA}, ""},
 		{"a follower drains", []placement.Broker{a, b, with(c, drains), d}, 0, false, []storage.BrokerID{brokerA, brokerB, brokerD}, replication.ReasonDrain},
 		{"one drains, and nobody takes its place", []placement.Broker{a, b, with(c, drains)}, 0, false, nil, ""},

@@ -43,7 +43,6 @@ type world struct {
 	state       *root.State
 	brokers     map[storage.BrokerID]*fakeBroker
 	absent      map[storage.BrokerID]time.Duration
-	unreached   map[storage.BrokerID]int // how often the coordinator told that it does not answer
 	nonces      uint64
 	calls       int
 	onCall      func(n int)
@@ -93,7 +92,7 @@ type fakeBroker struct {
 func newWorld(t testing.TB, ids ...storage.BrokerID) *world {
 	w := &world{
 		t: t, self: brokerA, machine: metadata.New(storage.CurrentLevel), brokers: map[storage.BrokerID]*fakeBroker{},
-		absent: map[storage.BrokerID]time.Duration{}, unreached: map[storage.BrokerID]int{}, changed: make(chan struct{}),
+		absent: map[storage.BrokerID]time.Duration{}, changed: make(chan struct{}),
 		state: &root.State{Cluster: storage.ClusterID{7}, Level: storage.CurrentLevel, Policy: root.Policy{
 			Version: 1, ReplicationFactor: 3, Acks: root.AcksQuorum, MinDomains: 1, Placement: root.PlacementSoft,
 			SegmentMaxBytes: root.DefaultSegmentMaxBytes, SegmentMaxAge: root.DefaultSegmentMaxAge,
@@ -238,7 +237,7 @@ func (w *world) coordinator() *Coordinator {
 
 func (w *world) deps() Deps {
 	return Deps{
-		ControlPlane: w, Copies: w, Local: w, Store: w, Logger: slog.New(slog.DiscardHandler), Absent: w.absentFor, Unreached: w.noAnswer, CheckObject: func(context.Context, *metadata.Segment) error { return w.unseen }, Brokers: w.candidates,
+		ControlPlane: w, Copies: w, Local: w, Store: w, Logger: slog.New(slog.DiscardHandler), Absent: w.absentFor, CheckObject: func(context.Context, *metadata.Segment) error { return w.unseen }, Brokers: w.candidates,
 		Replicas: func(b storage.BrokerID) Replicas {
 			if f := w.brokers[b]; f != nil {
 				return f
@@ -253,10 +252,6 @@ func (w *world) called() {
 	if w.calls++; w.onCall != nil {
 		w.onCall(w.calls)
 	}
-}
-
-func (w *world) noAnswer(b storage.BrokerID) {
-	w.do(func() { w.unreached[b]++ })
 }
 
 func (w *world) absentFor(b storage.BrokerID) time.Duration {

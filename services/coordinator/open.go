@@ -106,7 +106,7 @@ func (c *Coordinator) makeHead(ctx context.Context, id storage.RangeID) (*metada
 }
 
 // elsewhere reports whether a segment that its set has not confirmed is to be closed, and the next one placed elsewhere: another set has fewer of those that
-// failed, and this one has had its time.
+// failed or a better primary, and this one has had its time.
 func (c *Coordinator) elsewhere(r *metadata.Range, seg *metadata.Segment) bool {
 	policy, err := c.policyOf(r)
 	if err != nil {
@@ -114,18 +114,25 @@ func (c *Coordinator) elsewhere(r *metadata.Range, seg *metadata.Segment) bool {
 	}
 	next, err := c.place(storage.SegmentID{Range: r.ID, Seq: seg.ID.Seq + 1}, policy)
 	avoid := c.avoided(r.ID)
+	brokers := c.known()
 	failed := func(set []storage.BrokerID) (n int) {
 		for _, b := range set {
-			if avoid[b] {
-				n++
-			}
+			n += brokers[b].Penalty(avoid)
 		}
 		return n
 	}
-	if err != nil || failed(next) >= failed(seg.Replicas) {
+	patience := openPatience
+	switch {
+	case err != nil:
+		return false
+	case failed(next) < failed(seg.Replicas):
+	case failed(next[:1]) < failed(seg.Replicas[:1]):
+		// A quorum can do without a follower, but not without its primary. The
+		// same disks get the next segment, so first let a slow one finish.
+		patience *= 3
+	default:
 		return false
 	}
-	patience := openPatience
 	for _, old := range slices.Backward(r.Closed) {
 		if old.State != metadata.SegmentAbandoned || patience >= openLongest {
 			break
@@ -167,7 +174,9 @@ func (c *Coordinator) open(ctx context.Context, t *metadata.Topic, r *metadata.R
 // answer: a pass opens the next segment when somebody already wants to write there, and a broker refuses a second order as long as it is busy with the first.
 func (c *Coordinator) openReplicas(ctx context.Context, seg *metadata.Segment) (why replication.Reason, err error) {
 	out, err, _ := c.once.Do("open "+seg.ID.String(), func() (any, error) {
-		return c.openSet(context.WithoutCancel(ctx), seg) // its calls have deadlines of their own
+		why, err := c.openSet(context.WithoutCancel(ctx), seg) // its calls have deadlines of their own
+		c.recordOpenResult(seg.ID, err)
+		return why, err
 	})
 	return out.(replication.Reason), err
 }
@@ -234,11 +243,7 @@ func (c *Coordinator) openOne(ctx context.Context, b storage.BrokerID, o wire.Op
 	}
 	ctx, cancel := context.WithTimeout(ctx, openPatience)
 	defer cancel()
-	err = w.Open(ctx, o)
-	if errors.Is(err, storage.ErrUnavailable) {
-		c.deps.Unreached(b)
-	}
-	return err
+	return w.Open(ctx, o)
 }
 
 // openLate tells the followers that have not confirmed again and again, until each has or the segment is closed: opening is idempotent. late are

@@ -5,7 +5,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/replication"
 )
@@ -56,28 +58,22 @@ func TestNextSegmentIsOpenedOnce(t *testing.T) {
 	})
 }
 
-// TestWhoDoesNotAnswerIsTold: a coordinator whose calls reach nobody must learn that it sees less than others.
-func TestWhoDoesNotAnswerIsTold(t *testing.T) {
+// With three brokers every set has the same members; only the primary can change.
+func TestPrimaryThatCannotOpenIsReplaced(t *testing.T) {
+	inv.Covers(t, "INV-R17")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
 		seg := w.open(w.topic("t"), 2, brokerB, brokerA, brokerC)
-		w.do(func() { w.brokers[brokerB].away, w.brokers[brokerC].away = true, true })
-		if _, err := c.openReplicas(t.Context(), seg); err != nil {
-			after(time.Second)
+		w.do(func() { w.brokers[brokerB].opens = storage.ErrUnavailable })
+		if _, err := c.openReplicas(t.Context(), seg); err == nil || c.AllBlocked()[seg.ID.Range] == "" {
+			t.Errorf("open: %v; blocked: %v", err, c.AllBlocked())
 		}
-		w.do(func() {
-			if w.unreached[brokerA] > 0 || w.unreached[brokerB] == 0 || w.unreached[brokerC] == 0 {
-				t.Errorf("told of %v", w.unreached)
-			}
-			clear(w.unreached)
-		})
-		beside(c, seg.ID, replication.ReasonPrimaryGone)
-		after(time.Second)
-		w.do(func() {
-			if w.unreached[brokerA] > 0 || w.unreached[brokerB] == 0 {
-				t.Errorf("a pass told of %v", w.unreached)
-			}
-		})
+		c.retryUnconfirmed()
+		after(2 * headPatience)
+		head := w.now(seg.ID.Range.Topic).Owners()[0].Open
+		if head == nil || head.Primary() == brokerB || len(c.AllBlocked()) > 0 {
+			t.Errorf("head: %+v; blocked: %v", head, c.AllBlocked())
+		}
 	})
 }

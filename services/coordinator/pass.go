@@ -114,7 +114,7 @@ func (c *Coordinator) runPass(ctx context.Context, id storage.SegmentID, why rep
 	orders := p.machine.Begin()
 	for {
 		if slices.ContainsFunc(orders, func(o replication.Order) bool { return o.Kind == replication.OrderFence }) {
-			p.later(ctx, fenceChance, p.machine.Overdue)
+			p.later(ctx, p.chooseTimeout(fenceChance, seg.Replicas...), p.machine.Overdue)
 		}
 		for _, o := range orders {
 			done, err := p.carryOut(ctx, o)
@@ -136,6 +136,18 @@ func (c *Coordinator) runPass(ctx context.Context, id storage.SegmentID, why rep
 			return p.gaveUp(ctx)
 		}
 	}
+}
+
+// chooseTimeout shortens a wait for brokers of which one is degraded, provided
+// that the others can seal the segment. Every range would pay it in turn.
+func (p *passRun) chooseTimeout(usual time.Duration, waitsFor ...storage.BrokerID) time.Duration {
+	brokers := p.c.known()
+	_, writable := able(p.seg.Replicas, brokers)
+	needed := max(int(p.seg.Quorum), p.seg.N()-int(p.seg.Quorum)+1)
+	if writable >= needed && slices.ContainsFunc(waitsFor, func(b storage.BrokerID) bool { return brokers[b].Degraded }) {
+		return usual / 10
+	}
+	return usual
 }
 
 // work takes a place at the desk, unless the pass has one.
@@ -277,7 +289,6 @@ func (p *passRun) event(f func() []replication.Order) {
 func (p *passRun) ask(ctx context.Context, o replication.Order) func() []replication.Order {
 	m, id, b := p.machine, p.seg.ID, o.Broker
 	unreachable := func() []replication.Order {
-		p.c.deps.Unreached(b)
 		p.c.avoidOn(id.Range, b)
 		return m.Unreachable(b)
 	}
@@ -287,7 +298,7 @@ func (p *passRun) ask(ctx context.Context, o replication.Order) func() []replica
 		if err != nil {
 			return unreachable
 		}
-		ctx, cancel := context.WithTimeout(ctx, askPatience)
+		ctx, cancel := context.WithTimeout(ctx, p.chooseTimeout(askPatience, b))
 		defer cancel()
 		serving, err := w.Ask(ctx, id)
 		if err != nil {
@@ -295,7 +306,7 @@ func (p *passRun) ask(ctx context.Context, o replication.Order) func() []replica
 		}
 		return func() []replication.Order { return m.Answered(b, serving) }
 	case replication.OrderDrain:
-		ctx, cancel := context.WithTimeout(ctx, drainPatience)
+		ctx, cancel := context.WithTimeout(ctx, p.chooseTimeout(drainPatience, b))
 		defer cancel()
 		if err == nil {
 			err = w.Drain(ctx, id)

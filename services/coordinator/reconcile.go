@@ -44,6 +44,7 @@ func (c *Coordinator) reconcileLoop(ctx context.Context) {
 func (c *Coordinator) reconcileAll() {
 	cp, brokers := c.deps.ControlPlane, c.known()
 	c.history.note(c.deps.Brokers(), c.deps.Now())
+	c.retryUnconfirmed()
 	for _, v := range cp.Vnodes() {
 		if !cp.Leader(v) {
 			continue
@@ -91,7 +92,7 @@ func (c *Coordinator) due(r *metadata.Range, brokers map[storage.BrokerID]placem
 	return why
 }
 
-// startHead opens the first segment of a range in the background, unless that is under way.
+// startHead opens the head of a range in the background, unless that is under way.
 func (c *Coordinator) startHead(id storage.RangeID) {
 	c.spawnOne("head "+id.String(), func(ctx context.Context) {
 		select { // as many topics may be created at once as there are; they wait here

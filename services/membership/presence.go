@@ -65,7 +65,6 @@ type asked struct {
 	pause      time.Duration
 	heard      time.Time // its last answer
 	unanswered time.Time // when the last question began, if it got no answer
-	unreached  bool      // a call failed, and it has not answered since
 }
 
 // NewPresence returns a Presence that asks nobody before Run does.
@@ -112,23 +111,8 @@ func (p *Presence) about(id storage.BrokerID) *asked {
 	return a
 }
 
-// Unreached notes that a call to a broker got no answer. It is asked then even while gossip sees it, until it answers, and counts for Blind, not for Absent.
-func (p *Presence) Unreached(id storage.BrokerID) {
-	if id == p.deps.Self {
-		return
-	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if a := p.about(id); a != nil {
-		a.wanted, a.unreached = time.Now(), true
-	}
-}
-
-// Blind reports that this broker does not see a majority of the registered brokers, itself included: they are absent, or do not answer its calls although
-// gossip sees them (see Unreached). It is up to a second or two behind, false before Run's first look, and costs one atomic load.
-//
-// It is a reason to leave the lead of a metadata group to a broker that sees more, if there is one, and to decide nothing about others by their absence.
-// It is none to stop serving, and not to be waited for to end: where most brokers are really gone, all that are left are blind.
+// Blind reports that at least half of the registered brokers are absent. It is
+// up to two seconds behind, and false before Run starts.
 func (p *Presence) Blind() bool { return p.blind.Load() }
 
 // Run asks the brokers that gossip misses until ctx ends, and returns nil after the last question.
@@ -154,23 +138,12 @@ func (p *Presence) look() time.Time {
 	all, seen := p.deps.Registered(), 0
 	now := time.Now()
 	for _, id := range all {
-		if p.Absent(id) == 0 && !p.outOfReach(id, now) {
+		if p.Absent(id) == 0 {
 			seen++
 		}
 	}
 	p.blind.Store(len(all) > 0 && 2*seen <= len(all))
 	return now
-}
-
-func (p *Presence) outOfReach(id storage.BrokerID, now time.Time) bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	a := p.asked[id]
-	if a == nil || !a.unreached {
-		return false
-	}
-	a.wanted = now
-	return a.silent(now)
 }
 
 // due are the brokers that are to be asked now, those that wait longest first. It forgets who is seen or unwanted.
@@ -189,7 +162,7 @@ func (p *Presence) due(now time.Time) (out []storage.BrokerID) {
 		switch {
 		case a.underWay:
 			free--
-		case seen[id] && !a.unreached, now.Sub(a.wanted) > unwantedAfter:
+		case seen[id], now.Sub(a.wanted) > unwantedAfter:
 			delete(p.asked, id)
 		case !now.Before(a.next):
 			out = append(out, id)
@@ -225,7 +198,7 @@ func (p *Presence) note(id storage.BrokerID, began time.Time, err error) {
 	a.underWay = false
 	switch {
 	case err == nil:
-		a.unanswered, a.unreached, a.heard, a.pause, a.next = time.Time{}, false, now, 0, now.Add(askAgain)
+		a.unanswered, a.heard, a.pause, a.next = time.Time{}, now, 0, now.Add(askAgain)
 	case now.Sub(began) > 2*askPatience: // this process stood still, and says nothing about the other
 	default:
 		a.unanswered, a.pause = began, min(max(2*a.pause, firstPause), longestPause)

@@ -210,30 +210,6 @@ func TestManyAreAskedFewAtATime(t *testing.T) {
 	})
 }
 
-// TestBlindThoughGossipSees: a broker whose calls reach nobody is blind, although nobody counts as absent for that.
-func TestBlindThoughGossipSees(t *testing.T) {
-	o := &others{n: 3}
-	watch(t, o, func(t *testing.T, p *Presence) {
-		p.Unreached(1)
-		p.Unreached(2)
-		p.Unreached(3)
-		for range 10 { // and it is not forgotten
-			after(unwantedAfter)
-			if !p.Blind() {
-				t.Fatal("sees nobody and is not blind")
-			}
-		}
-		if gone := p.Absent(2); gone > 0 {
-			t.Errorf("absent for %v, and gossip sees it", gone)
-		}
-		o.set(func() { o.answer[2] = time.Millisecond })
-		after(2 * time.Second)
-		if p.Blind() {
-			t.Error("two of three are a majority")
-		}
-	})
-}
-
 // TestStandstillSaysNothing: a question that took far longer than it may was held up here.
 func TestStandstillSaysNothing(t *testing.T) {
 	p := NewPresence(PresenceDeps{Self: 1, Missed: func(storage.BrokerID) time.Duration { return time.Hour }})

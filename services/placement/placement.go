@@ -30,8 +30,27 @@ type Broker struct {
 	Skewed bool
 	// Failed: its storage has failed.
 	Failed bool
-	// Full: its disk has no room. It is taken only where there are no others, as those in Rules.Avoid.
+	// Full: its disk has no room. See Penalty.
 	Full bool
+	// Degraded: its disk hangs, or not all brokers can talk to it. See Penalty.
+	Degraded bool
+}
+
+// Writable reports whether a broker can be expected to store a record now.
+func (b Broker) Writable() bool { return !b.Absent && !b.Failed && !b.Full && !b.Degraded }
+
+const maxPenalty = 2
+
+// Penalty ranks a broker: it is chosen, or made the primary, only if none with
+// a lower penalty is left. A present fault counts for more than a recent one.
+func (b Broker) Penalty(avoid map[storage.BrokerID]bool) int {
+	switch {
+	case !b.Writable():
+		return maxPenalty
+	case avoid[b.ID]:
+		return 1
+	}
+	return 0
 }
 
 // Fit reports whether a broker may be chosen.
@@ -154,11 +173,11 @@ func Choose(key uint64, brokers []Broker, n int, rules Rules) ([]storage.BrokerI
 }
 
 type candidate struct {
-	id     storage.BrokerID
-	score  uint64
-	domain string
-	kept   bool
-	avoid  bool
+	id      storage.BrokerID
+	score   uint64
+	domain  string
+	kept    bool
+	penalty int
 }
 
 type chooser struct {
@@ -194,7 +213,7 @@ func (c *chooser) load(key uint64, brokers []Broker) error {
 			}
 			c.fit = append(c.fit, candidate{
 				id: b.ID, score: score(key, b.ID), domain: domain,
-				kept: slices.Contains(c.rules.Keep, b.ID), avoid: c.rules.Avoid[b.ID] || b.Full,
+				kept: slices.Contains(c.rules.Keep, b.ID), penalty: b.Penalty(c.rules.Avoid),
 			})
 		}
 	}
@@ -207,18 +226,13 @@ func (c *chooser) load(key uint64, brokers []Broker) error {
 // choose takes the kept, then the good, then the avoided, each with the domains in mind, and puts the first in its place.
 func (c *chooser) choose(n int) {
 	c.take(n, func(b candidate) bool { return b.kept })
-	c.take(n, func(b candidate) bool { return !b.avoid })
-	c.take(n, func(candidate) bool { return true })
+	for penalty := range maxPenalty + 1 {
+		c.take(n, func(b candidate) bool { return b.penalty == penalty })
+	}
 	for c.reached() < c.short.WantedDomains && c.swap() { // a hard rule counts for more than what failed lately
 	}
 	slices.SortFunc(c.chosen, func(a, b candidate) int {
-		if a.avoid != b.avoid {
-			if a.avoid {
-				return 1
-			}
-			return -1
-		}
-		return cmp.Or(cmp.Compare(b.score, a.score), cmp.Compare(a.id, b.id))
+		return cmp.Or(cmp.Compare(a.penalty, b.penalty), cmp.Compare(b.score, a.score), cmp.Compare(a.id, b.id))
 	})
 }
 

@@ -164,3 +164,27 @@ func TestPrimaryThatCannotReadItsCopy(t *testing.T) {
 		c.until("a pass is asked for", func() bool { return c.passes(replication.ReasonFailed) > 0 })
 	}
 }
+
+// A reader that arrives during the fsync of a new segment finds it empty, and
+// does not report its primary as gone.
+func TestReadWhileSegmentIsOpened(t *testing.T) {
+	c := newCluster(t, 1, Config{})
+	p := c.brokers[0]
+	writing, resume := make(chan struct{}), make(chan struct{})
+	block := sync.OnceFunc(func() { close(writing); <-resume })
+	p.disk.Inject(func(op faultfs.Op) error {
+		if op.Kind == faultfs.Write && strings.HasPrefix(op.Name, "journal") {
+			block()
+		}
+		return nil
+	})
+	var opening sync.WaitGroup
+	defer opening.Wait()
+	defer close(resume)
+	opening.Go(func() { c.open(1, 1) })
+	<-writing
+	c.until("the replica exists", func() bool { return len(p.deps.Store.Live()) == 1 })
+	if _, err := p.Committed(id); !errors.Is(err, storage.ErrUnknownSegment) {
+		t.Errorf("got %v, want the answer for a segment that is not opened yet", err)
+	}
+}

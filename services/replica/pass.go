@@ -192,6 +192,8 @@ func (s *Service) appendFenced(ctx context.Context, id storage.SegmentID, batche
 
 // readFrom reads from a fenced or sealed copy, here or there.
 func (s *Service) readFrom(ctx context.Context, holder storage.BrokerID, id storage.SegmentID, from storage.Offset, limit storage.End) ([]reader.Batch, error) {
+	ctx, cancel := context.WithTimeout(ctx, readPatience) // the holder may have hung since it voted
+	defer cancel()
 	if holder == s.cfg.Self {
 		return s.readWritten(ctx, id, from, limit, maxPage)
 	}

@@ -19,10 +19,13 @@ import (
 // that the range had at the recorded end of its last segment. It lies in front of the data of this one then, for those who come next.
 
 const (
-	// rememberFor is how long after the last segment was closed the producers of a range are known.
+	// rememberFor is how long after the last segment was closed the producers of a range are known,
+	// unless Config.ProducerExpiry is longer.
 	rememberFor = time.Hour
 	// tablePause is the longest one between two attempts to read it.
 	tablePause = 250 * time.Millisecond
+	// expiredTimeout bounds a read from the bucket for producers that have expired.
+	expiredTimeout = 3 * time.Second
 	// tablePage is how much is read at once to make a table.
 	tablePage = 4 << 20
 )
@@ -82,14 +85,27 @@ func (p *primary) overdue(now time.Time) ([]held, error) {
 	return p.takeHeld(n), why
 }
 
+// explainHold returns why appends wait for the table, or "". Called with mu held.
+func (p *primary) explainHold() string {
+	if p.table != nil || p.untold == nil {
+		return ""
+	}
+	return "its last sealed segment is needed to detect duplicates: " + storage.Text(p.untold)
+}
+
 // begin reads the table and appends what was held meanwhile, in order.
 func (p *primary) begin(ctx context.Context) {
+	warnAt := p.s.deps.Now().Add(p.s.cfg.ProduceDeadline)
 	table, err := p.s.tableBefore(ctx, p)
 	for wait := firstPause; err != nil && ctx.Err() == nil; wait = min(2*wait, tablePause) {
 		p.mu.Lock()
 		p.untold = err
 		p.mu.Unlock()
-		p.s.deps.Logger.DebugContext(ctx, "producers of a range cannot be read yet", "segment", p.id.String(), "error", err)
+		if now := p.s.deps.Now(); now.After(warnAt) {
+			warnAt = now.Add(time.Minute)
+			p.s.deps.Logger.WarnContext(ctx, "range is blocked: its last sealed segment cannot be read",
+				"segment", p.id.String(), "error", err)
+		}
 		_ = pause.For(ctx, wait)
 		table, err = p.s.tableBefore(ctx, p)
 	}
@@ -225,10 +241,11 @@ func (s *Service) tableOf(ctx context.Context, t *metadata.Topic, r *metadata.Ra
 	for _, seg := range slices.Backward(r.Closed) {
 		switch {
 		case seg.ID.Seq >= before || !seg.HasData():
-		case seg.CreateTime == 0, seg.DeleteTime() != 0, now-seg.SealTime > storage.Time(rememberFor): // a restore has brought it back, or retention takes it
+		case seg.CreateTime == 0, seg.DeleteTime() != 0, now-seg.SealTime > storage.Time(max(rememberFor, s.cfg.ProducerExpiry)): // a restore has brought it back, or retention takes it
 			return producers.NewTable(), nil
 		default:
-			return s.readTable(ctx, seg)
+			expired := len(seg.Replicas) == 0 && now-seg.SealTime > storage.Time(s.cfg.ProducerExpiry)
+			return s.readTable(ctx, seg, expired)
 		}
 	}
 	var all []*producers.Table
@@ -250,7 +267,8 @@ func (s *Service) tableOf(ctx context.Context, t *metadata.Topic, r *metadata.Ra
 }
 
 // readTable is the table at the recorded end of a closed segment, and no other: a copy may hold more, of which nothing counts.
-func (s *Service) readTable(ctx context.Context, seg *metadata.Segment) (*producers.Table, error) {
+// If the producers have expired and the segment is evicted, they are read only as far as the bucket answers.
+func (s *Service) readTable(ctx context.Context, seg *metadata.Segment, expired bool) (*producers.Table, error) {
 	end, size, _ := seg.Remaining()
 	s.mu.RLock()
 	k := s.tables[seg.ID.Range]
@@ -266,7 +284,7 @@ func (s *Service) readTable(ctx context.Context, seg *metadata.Segment) (*produc
 	}
 	for {
 		span = min(span, offsets)
-		table, whole, err := s.scan(ctx, seg, end.Next()-storage.Offset(span), end)
+		table, whole, err := s.scan(ctx, seg, end.Next()-storage.Offset(span), end, expired)
 		if err != nil || whole || span == offsets {
 			return table, err
 		}
@@ -275,7 +293,8 @@ func (s *Service) readTable(ctx context.Context, seg *metadata.Segment) (*produc
 }
 
 // scan makes the table of what lies between from and end. whole reports whether another table was among it.
-func (s *Service) scan(ctx context.Context, seg *metadata.Segment, from storage.Offset, end storage.End) (table *producers.Table, whole bool, err error) {
+func (s *Service) scan(ctx context.Context, seg *metadata.Segment, from storage.Offset, end storage.End,
+	expired bool) (table *producers.Table, whole bool, err error) {
 	table = producers.NewTable()
 	var room []byte
 	alloc := func(n int) []byte {
@@ -283,13 +302,19 @@ func (s *Service) scan(ctx context.Context, seg *metadata.Segment, from storage.
 		return room[:n]
 	}
 	for end.Holds(from) {
-		batches, _, err := s.deps.ReadClosed(ctx, seg, from, tablePage, alloc)
+		read, cancel := ctx, func() {}
+		if expired {
+			read, cancel = context.WithTimeout(ctx, expiredTimeout)
+		}
+		batches, _, err := s.deps.ReadClosed(read, seg, from, tablePage, alloc)
+		cancel()
 		if err != nil {
-			if errors.Is(err, storage.ErrUnavailable) || ctx.Err() != nil {
+			if errors.Is(err, storage.ErrUnavailable) && !expired || ctx.Err() != nil {
 				return nil, false, err
 			}
-			// No copy verifies, and none will: the range must not wait for that. What is sent again of that part is stored again.
-			s.deps.Logger.WarnContext(ctx, "producers of a damaged segment are not known", "segment", seg.ID.String(), "error", err)
+			// No copy will ever verify, or the producers have expired: the range must not wait.
+			// What is sent again of that part is stored again.
+			s.deps.Logger.WarnContext(ctx, "producers of an unreadable segment are not known", "segment", seg.ID.String(), "error", err)
 			return table, true, nil
 		}
 		for i := range batches {

@@ -305,6 +305,9 @@ func TestAppendsWaitForTheTable(t *testing.T) {
 	if o := <-s.send(c, 2, seg, 1); !errors.Is(o.err, storage.ErrUnavailable) || errors.Is(o.err, storage.ErrOutcomeUnknown) {
 		t.Errorf("for longer than the deadline: %+v", o)
 	}
+	if got := c.brokers[1].Serving(); got[0].Blocked == "" {
+		t.Errorf("not reported as blocked: %+v", got)
+	}
 	var waits []<-chan outcome
 	for n := range uint64(5) {
 		waits = append(waits, s.send(c, 2, seg, n+1))
@@ -419,5 +422,32 @@ func TestManyProducersOfASmallSegment(t *testing.T) {
 		}
 		c.end(seg, 1)
 		seg = c.next(id.Range, 1, 1)
+	}
+}
+
+func TestLongProducerExpiryIsHonoured(t *testing.T) {
+	h, c := newHistory(t, 2, Config{ProducerExpiry: 3 * time.Hour})
+	seg := c.next(id.Range, 1, 1)
+	s := &stream{storage.ProducerID{1}, []string{"k"}}
+	original := <-s.send(c, 1, seg, 1)
+	c.end(seg, 1)
+	h.now += storage.Time(2 * time.Hour)
+	c.isDuplicate(<-s.send(c, 2, c.next(id.Range, 1, 2), 1), original.a)
+}
+
+func TestOnlyUnexpiredProducersWaitForTheBucket(t *testing.T) {
+	h, c := newHistory(t, 2, Config{ProducerExpiry: time.Minute})
+	seg := c.next(id.Range, 1, 1)
+	c.must(c.brokers[0], seg, "first")
+	c.end(seg, 1)
+	evicted := *h.topic().Segment(seg.ID)
+	evicted.Replicas = nil
+	r := &metadata.Range{Closed: []*metadata.Segment{&evicted}}
+	h.away.Store(true)
+	for age, want := range map[time.Duration]error{time.Second: storage.ErrUnavailable, 2 * time.Minute: nil} {
+		_, err := c.brokers[1].tableOf(t.Context(), h.topic(), r, 1, h.now+storage.Time(age), nil)
+		if !errors.Is(err, want) {
+			t.Errorf("sealed %v ago: %v, want %v", age, err, want)
+		}
 	}
 }

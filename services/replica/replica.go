@@ -51,6 +51,9 @@ type Config struct {
 	ProduceDeadline time.Duration
 	// DrainGrace is how long a drain may settle what is in flight. Default 1 s.
 	DrainGrace time.Duration
+	// ProducerExpiry is how long after a segment was sealed its producers are
+	// certain to be remembered. Default 1 h.
+	ProducerExpiry time.Duration
 }
 
 func (c *Config) setDefaults() {
@@ -71,6 +74,9 @@ func (c *Config) setDefaults() {
 	}
 	if c.ProduceDeadline == 0 {
 		c.ProduceDeadline = 5 * time.Second
+	}
+	if c.ProducerExpiry == 0 {
+		c.ProducerExpiry = rememberFor
 	}
 	if c.DrainGrace == 0 {
 		c.DrainGrace = time.Second
@@ -117,6 +123,7 @@ type Service struct {
 	fenced     map[storage.SegmentID]*primary // with appends that wait for the recorded end
 	shippers   map[storage.BrokerID]*shipper
 	forwarders map[line]*forwarder
+	opening    map[storage.SegmentID]bool // being created, with this broker as their primary
 	rejoining  map[storage.SegmentID]bool
 	expected   map[storage.SegmentID]map[chan<- struct{}]struct{} // who waits for a segment to be opened here
 	busy       map[storage.RangeID]bool                           // see Traffic
@@ -143,7 +150,7 @@ func New(cfg Config, deps Deps) *Service {
 		cfg: cfg, deps: deps, full: make(chan struct{}, 1), work: newWork(), closing: make(chan struct{}),
 		primaries: map[storage.SegmentID]*primary{}, fenced: map[storage.SegmentID]*primary{}, shippers: map[storage.BrokerID]*shipper{},
 		forwarders: map[line]*forwarder{}, rejoining: map[storage.SegmentID]bool{}, tables: map[storage.RangeID]*kept{}, expected: map[storage.SegmentID]map[chan<- struct{}]struct{}{}, live: cfg.MaxLag,
-		before: map[storage.RangeID]Traffic{},
+		before: map[storage.RangeID]Traffic{}, opening: map[storage.SegmentID]bool{},
 	}
 }
 
@@ -260,6 +267,9 @@ func (s *Service) Open(ctx context.Context, o wire.Open) error {
 	if err := s.mayCreate(ctx, &h); err != nil {
 		return fmt.Errorf("open replica %s: %w", h.ID, err)
 	}
+	if isPrimary {
+		defer s.markOpening(h.ID)()
+	}
 	done := make(chan error, 1)
 	if err := s.deps.Store.Create(o.Header, func(err error) { done <- err }); err != nil {
 		return err
@@ -288,9 +298,33 @@ func (s *Service) Open(ctx context.Context, o wire.Open) error {
 	if s.primaries[h.ID] == nil {
 		p.meter.wanted = s.busy[h.ID.Range]
 		s.primaries[h.ID] = p
+		delete(s.opening, h.ID)
 		s.opened(h.ID)
 	}
 	return nil
+}
+
+// markOpening covers the time in which a new replica exists but is not served
+// yet. Readers would otherwise conclude that its primary has restarted.
+func (s *Service) markOpening(id storage.SegmentID) (unmark func()) {
+	_, err := s.deps.Store.Info(id)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !errors.Is(err, storage.ErrUnknownSegment) || s.opening[id] { // an existing replica may hold records
+		return func() {}
+	}
+	s.opening[id] = true
+	return func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		delete(s.opening, id)
+	}
+}
+
+func (s *Service) isOpening(id storage.SegmentID) bool {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.opening[id]
 }
 
 // mayCreate refuses to make a replica of a segment that the record does not call open (any more). A segment that was closed and dropped has no
@@ -336,6 +370,9 @@ func (s *Service) Committed(id storage.SegmentID) (storage.End, error) {
 		if _, known := s.deps.Store.Info(id); errors.Is(known, storage.ErrUnknownSegment) {
 			return 0, known
 		}
+		if s.isOpening(id) {
+			return 0, fmt.Errorf("segment %s is being opened: %w", id, storage.ErrUnknownSegment)
+		}
 		if p = s.primary(id); p == nil { // it may have been opened between the two looks
 			return 0, err
 		}
@@ -352,6 +389,8 @@ type Load struct {
 	Created storage.Time
 	Opened  time.Time
 	Empty   bool
+	// Blocked says why appends are held back, or is empty.
+	Blocked string
 }
 
 // Full has a token when some segment has reached its size since the last look.
@@ -364,7 +403,7 @@ func (s *Service) Serving() []Load {
 	out := make([]Load, 0, len(s.primaries))
 	for _, p := range s.primaries {
 		p.mu.Lock()
-		out = append(out, Load{p.id, p.bytes, p.clock, p.opened, p.machine.Next() == p.base})
+		out = append(out, Load{p.id, p.bytes, p.clock, p.opened, p.machine.Next() == p.base, p.explainHold()})
 		p.mu.Unlock()
 	}
 	return out

@@ -198,6 +198,8 @@ func (l *look) towardsThree() (ch Change, waits string, done bool) {
 			return ch, waitsVoter, true
 		}
 		return ch, waitsOneMore, true
+	case l.AwaitThird && len(l.going) == 0:
+		return ch, waitsOneMore, true
 	}
 	return ch, "", false
 }

@@ -45,3 +45,28 @@ func TestBelowTheLevelOfNumbers(t *testing.T) {
 		}
 	}
 }
+
+// One late answer, of the new broker or of the other voter, costs no vote.
+func TestTwoVotersWaitForAThird(t *testing.T) {
+	const a, b, c storage.BrokerID = 1 << 20, 2 << 20, 3 << 20
+	m := Members{Voters: []Replica{{a, 0}, {b, 0}}, Followers: []Replica{{c, 0}}}
+	never := func(storage.BrokerID) bool { return false }
+	for _, tc := range []struct {
+		silent storage.BrokerID
+		await  bool
+		want   Change
+	}{
+		{c, true, Change{}},
+		{b, true, Change{}},
+		{0, true, Change{Promote, Replica{c, 0}}},
+		{c, false, Change{Remove, Replica{b, 0}}},
+	} {
+		got, _ := Plan(m, Sight{
+			Leader: Replica{a, 0}, Brokers: []Broker{{ID: a}, {ID: b}, {ID: c}}, Numbered: true, AwaitThird: tc.await,
+			Removed: never, Late: never, Runs: func(r Replica) bool { return r.Broker != tc.silent },
+		})
+		if got != tc.want {
+			t.Errorf("%+v: got %v", tc, got)
+		}
+	}
+}

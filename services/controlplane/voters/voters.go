@@ -105,6 +105,9 @@ type Sight struct {
 	Runs func(Replica) bool
 	// Late reports whether a broker has been away for so long that its votes are given to others.
 	Late func(storage.BrokerID) bool
+	// AwaitThird is set for a while after the members changed. Two voters then wait
+	// for a third, so that one late answer does not leave the group on one disk.
+	AwaitThird bool
 	// Numbered: the cluster's level has a number for each group. Below it a broker that stays can't lose its vote.
 	Numbered bool
 	// Choose picks n voters of the candidates; nil: the oldest ones.

@@ -134,6 +134,8 @@ func brokerTable(brokers []*v1.Broker) func(row func(...any)) {
 			there := "yes"
 			if !b.GetAlive() {
 				there = "gone for " + b.GetAbsent().AsDuration().String()
+			} else if b.GetState() == "degraded" {
+				there = "DEGRADED"
 			}
 			row(b.GetId(), b.GetBoot(), b.GetAdministrativeState(), there, storageText(b), b.GetAddresses()["api"], b.GetAttributes(), b.GetVersion(), strings.Join(b.GetWaits(), "; "))
 		}
@@ -142,7 +144,10 @@ func brokerTable(brokers []*v1.Broker) func(row func(...any)) {
 
 // storageText is how a broker's storage is, for people.
 func storageText(b *v1.Broker) string {
-	words := map[string]string{"": "not known", "serving": "ok", "disk_full": "DISK FULL", "storage_failed": "FAILED"}
+	words := map[string]string{
+		"": "not known", "serving": "ok", "degraded": "ok",
+		"disk_full": "DISK FULL", "disk_hung": "DISK HUNG", "storage_failed": "FAILED",
+	}
 	word := words[b.GetState()]
 	if word == "" {
 		word = b.GetState() // of a later version

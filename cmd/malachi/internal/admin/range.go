@@ -56,12 +56,29 @@ func newRangeList(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
+		if *blocked {
+			if err := markBlocked(cmd, resp.GetRanges()); err != nil {
+				return err
+			}
+		}
 		resp.Ranges = slices.DeleteFunc(resp.GetRanges(), func(r *v1.Range) bool {
 			return !*all && r.GetState() == v1.Range_SEALED || *blocked && r.GetBlockedBy() == ""
 		})
 		return terminal.Show(std.Out, out.Value, resp, rangeTable(resp.GetRanges()...))
 	}
 	return cmd
+}
+
+// markBlocked adds what other brokers know: a topic's description has only the
+// answering broker's view of what is blocked.
+func markBlocked(cmd *cobra.Command, ranges []*v1.Range) error {
+	resp, err := session.Call(cmd, "list blocked ranges", api.ListBlockedRanges, &v1.ListBlockedRangesRequest{})
+	for _, b := range resp.GetRanges() {
+		if i := slices.IndexFunc(ranges, func(r *v1.Range) bool { return r.GetId() == b.GetRange() }); i >= 0 {
+			ranges[i].BlockedBy = b.GetBy()
+		}
+	}
+	return err
 }
 
 func listBlocked(cmd *cobra.Command, std terminal.Streams, format string) error {

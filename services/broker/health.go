@@ -1,0 +1,96 @@
+package broker
+
+import (
+	"context"
+	"path/filepath"
+	"slices"
+	"sync"
+	"time"
+
+	"connectrpc.com/connect/v2"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/services/health"
+	"github.com/malachilog/malachi/services/membership"
+	"github.com/malachilog/malachi/storage"
+)
+
+// monitor is the health monitor with the disks that it watches. It implements
+// intrav1connect.HealthServiceHandler.
+type monitor struct {
+	*health.Monitor
+	data, raft health.Disk
+}
+
+func (b *Broker) newMonitor() *monitor {
+	m := &monitor{}
+	// An operator with a slow network has raised the election timeout.
+	interval := max(b.cfg.ElectionTimeout, time.Second) * 3 / 4
+	m.Monitor = health.NewMonitor(health.Config{Self: b.self, Interval: interval}, health.Deps{
+		Logger:    b.log,
+		Peers:     b.listLivePeers,
+		Probe:     b.probeHealth,
+		ReadOnly:  b.isReadOnly,
+		DiskDelay: func() time.Duration { return max(m.data.Delay(), m.raft.Delay()) },
+	})
+	return m
+}
+
+func (b *Broker) monitorHealth(ctx context.Context) {
+	var disks sync.WaitGroup
+	defer disks.Wait()
+	disks.Go(func() { b.health.data.Run(ctx, b.cfg.Data) })
+	if dir := b.cfg.raftDir(); filepath.Dir(dir) != filepath.Clean(b.cfg.Data) {
+		disks.Go(func() { b.health.raft.Run(ctx, dir) })
+	}
+	b.health.Run(ctx)
+}
+
+// listLivePeers returns the other registered brokers that are not absent.
+func (b *Broker) listLivePeers() (peers []storage.BrokerID) {
+	for _, r := range b.cp.State().Brokers {
+		if r.ID != b.self && r.Boot > 0 && b.absent(r.ID) == 0 {
+			peers = append(peers, r.ID)
+		}
+	}
+	return peers
+}
+
+// isReadOnly goes by gossip, which finds its way around a cut link.
+func (b *Broker) isReadOnly(id storage.BrokerID) bool {
+	return slices.ContainsFunc(b.members.Members(), func(m membership.Member) bool {
+		return m.ID == id && (m.State == stateFull || m.State == stateFailed)
+	})
+}
+
+// isImpaired reports whether a call to a broker is likely to fail.
+func (b *Broker) isImpaired(id storage.BrokerID) bool {
+	return b.absent(id) > 0 || b.health.Impaired(id)
+}
+
+func (b *Broker) probeHealth(ctx context.Context, id storage.BrokerID) (health.Report, error) {
+	c, err := b.net.peers.Client(id)
+	if err != nil {
+		return health.Report{}, err
+	}
+	res, err := intrav1connect.NewHealthServiceClient(c).Probe(ctx, &intrav1.ProbeRequest{})
+	if err != nil && connect.CodeOf(err) != connect.CodeUnimplemented { // an older version is reachable too
+		return health.Report{}, err
+	}
+	report := health.Report{DiskStalled: res.GetDiskStalled()}
+	for _, peer := range res.GetUnreachable() {
+		report.Unreachable = append(report.Unreachable, storage.BrokerID(peer))
+	}
+	return report, nil
+}
+
+// Probe answers another broker's probe.
+func (m *monitor) Probe(context.Context, *intrav1.ProbeRequest) (*intrav1.ProbeResponse, error) {
+	report := m.Report()
+	res := &intrav1.ProbeResponse{DiskStalled: report.DiskStalled}
+	for _, peer := range report.Unreachable {
+		res.Unreachable = append(res.Unreachable, uint64(peer))
+	}
+	return res, nil
+}

@@ -1,0 +1,113 @@
+package health
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/storage"
+)
+
+type (
+	ids  = []storage.BrokerID
+	link = [2]storage.BrokerID // caller, callee
+)
+
+type fault struct {
+	hung    ids
+	full    storage.BrokerID
+	dropped []link // calls time out
+	refused []link // calls fail at once
+}
+
+// startMonitors runs brokers 1 to 3 with staggered rounds, in virtual time.
+func startMonitors(t *testing.T, current *atomic.Pointer[fault]) map[storage.BrokerID]*Monitor {
+	monitors := map[storage.BrokerID]*Monitor{}
+	for self := storage.BrokerID(1); self <= 3; self++ {
+		monitors[self] = NewMonitor(Config{Self: self, Interval: time.Second}, Deps{
+			Logger: slog.New(slog.DiscardHandler),
+			Peers:  func() ids { return ids{self%3 + 1, (self+1)%3 + 1} },
+			Probe: func(ctx context.Context, to storage.BrokerID) (Report, error) {
+				switch f := current.Load(); {
+				case slices.Contains(f.dropped, link{self, to}):
+					<-ctx.Done()
+					return Report{}, ctx.Err()
+				case slices.Contains(f.refused, link{self, to}):
+					return Report{}, storage.ErrUnavailable
+				}
+				return monitors[to].Report(), nil
+			},
+			ReadOnly: func(id storage.BrokerID) bool { return current.Load().full == id },
+			DiskDelay: func() time.Duration {
+				if slices.Contains(current.Load().hung, self) {
+					return time.Hour
+				}
+				return 0
+			},
+		})
+	}
+	var running sync.WaitGroup
+	t.Cleanup(running.Wait)
+	for _, m := range monitors {
+		running.Go(func() { m.Run(t.Context()) })
+		<-time.After(300 * time.Millisecond)
+	}
+	return monitors
+}
+
+// All brokers degrade the same one and restore it afterwards. No other broker
+// turns its clients away at any moment.
+func TestBrokersAgreeOnWhoIsDegraded(t *testing.T) {
+	inv.Covers(t, "INV-R17")
+	for name, tc := range map[string]struct {
+		fault
+		want storage.BrokerID
+	}{
+		"hung disk":              {fault{hung: ids{1}}, 1},
+		"cannot call":            {fault{dropped: []link{{1, 2}, {1, 3}}}, 1},
+		"cannot be called":       {fault{dropped: []link{{2, 1}}, refused: []link{{3, 1}}}, 1},
+		"one link":               {fault{dropped: []link{{1, 2}, {2, 1}}}, 2},
+		"one link, one way":      {fault{dropped: []link{{1, 3}}}, 3},
+		"hung disk and its link": {fault{hung: ids{1}, dropped: []link{{1, 2}}}, 1},
+		"full disk and its link": {fault{full: 1, dropped: []link{{1, 2}, {2, 1}}}, 1},
+		"no healthy majority":    {fault{hung: ids{1, 2}}, 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var current atomic.Pointer[fault]
+			current.Store(&fault{})
+			monitors := startMonitors(t, &current)
+			calls := map[storage.BrokerID]context.Context{}
+			for id, m := range monitors {
+				calls[id] = m.WhileHealthy()
+			}
+			expect := func(f fault, want storage.BrokerID) {
+				current.Store(&f)
+				<-time.After(8 * time.Second)
+				for at, m := range monitors {
+					for id := range monitors {
+						if reason := m.Reason(id); (reason != "") != (id == want) {
+							t.Errorf("%s: broker %d says %q of %d, want %d degraded", name, at, reason, id, want)
+						}
+					}
+					if err := m.WhileHealthy().Err(); (err != nil) != (at == want) {
+						t.Errorf("%s: a new call at broker %d: %v", name, at, err)
+					}
+				}
+			}
+			expect(tc.fault, tc.want)
+			expect(fault{}, 0)
+			for id, ctx := range calls {
+				if err := context.Cause(ctx); errors.Is(err, storage.ErrUnavailable) != (id == tc.want) {
+					t.Errorf("%s: a running call at broker %d: %v", name, id, err)
+				}
+			}
+		})
+	}
+}
