@@ -174,6 +174,12 @@ STEPS ?= 500
 sim: ## simulate replica sets: fixed and fresh seeds, or SEED=n STEPS=n with its trace
 	go test -count=1 -timeout 15m -run '^TestSimulation$$' -v ./storage/replication -args -sim.seed=$(SEED) -sim.steps=$(STEPS)
 
+DURATION ?= 3m
+.PHONY: chaos
+chaos: $(if $(BROKER),,build) .tools/versitygw ## random faults on three brokers (root, strace): DURATION=30m SEED=n FAULTS=kill,pause BROKER=binary
+	CI=true go test -count=1 -timeout 0 -v -exec $(CURDIR)/e2e/drill/isolate.sh -run '^TestChaos$$' ./e2e/drill -args \
+	  -broker=$(abspath $(or $(BROKER),bin/malachi)) -chaos.duration=$(DURATION) -chaos.seed=$(SEED) -chaos.faults=$(FAULTS)
+
 FUZZTIME ?= 10s
 .PHONY: fuzz
 fuzz: ## run every fuzz target for FUZZTIME

@@ -5,6 +5,7 @@ package drill
 import (
 	"context"
 	"errors"
+	"flag"
 	"fmt"
 	"io"
 	"math/rand/v2"
@@ -65,7 +66,12 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
+var brokerBinary = flag.String("broker", "", "absolute path of the broker to test; empty builds it")
+
 var binary = sync.OnceValues(func() (string, error) {
+	if *brokerBinary != "" {
+		return *brokerBinary, nil
+	}
 	out := filepath.Join(binaries, "malachi")
 	b, err := exec.Command("go", "build", "-o", out, "github.com/malachilog/malachi/cmd/malachi").CombinedOutput()
 	if err != nil {
@@ -212,7 +218,7 @@ func (b *node) await() {
 }
 
 func (b *node) ready() bool {
-	res, err := http.Get("http://" + b.ports[1] + "/readyz")
+	res, err := (&http.Client{Timeout: 5 * time.Second}).Get("http://" + b.ports[1] + "/readyz")
 	if err != nil {
 		return false
 	}
@@ -291,7 +297,12 @@ func (c *cluster) client(only ...*node) *client.Client {
 
 func (c *cluster) clientOf(servers []string) *client.Client {
 	c.t.Helper()
-	s, err := client.New(client.Config{Servers: servers, RequestTimeout: 5 * time.Second})
+	return c.openClient(client.Config{Servers: servers, RequestTimeout: 5 * time.Second})
+}
+
+func (c *cluster) openClient(cfg client.Config) *client.Client {
+	c.t.Helper()
+	s, err := client.New(cfg)
 	if err != nil {
 		c.t.Fatal(err)
 	}

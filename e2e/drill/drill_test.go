@@ -69,38 +69,6 @@ func TestKillAll(t *testing.T) {
 	})
 }
 
-// TestPausedPrimary stops the primary's clock, not its memory: it comes back believing to serve, and gets not one more record acknowledged that is
-// not read back.
-func TestPausedPrimary(t *testing.T) {
-	inv.Covers(t, "INV-S8", "INV-D10", "INV-H2")
-	c, l, stop := underLoad(t, 2, 6, 300)
-	victim := c.primary(topic)
-	victim.signal(syscall.SIGSTOP)
-	until(t, "the primary is stopped", func() bool {
-		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", victim.Cmd.Process.Pid))
-		return err == nil && strings.Contains(string(stat), ") T ")
-	})
-	l.grow(t, 300) // somebody else serves
-	victim.signal(syscall.SIGCONT)
-	l.grow(t, 500)
-	stop()
-	c.check(l)
-}
-
-// TestRollingRestart stops and starts one broker after the other: no call fails once the SDK has tried again.
-func TestRollingRestart(t *testing.T) {
-	c, l, stop := underLoad(t, 4, 6, 300)
-	for _, b := range c.nodes {
-		b.stop()
-		l.grow(t, 100)
-		b.launch()
-		b.await()
-		l.grow(t, 100)
-	}
-	stop()
-	c.check(l)
-}
-
 // TestWipedDisk loses a broker's folder: an empty one is a new broker, which joins beside the memory of the old, and never votes in its name.
 func TestWipedDisk(t *testing.T) {
 	inv.Covers(t, "INV-D9", "INV-H2")

@@ -38,6 +38,7 @@ type network struct {
 	t      *testing.T
 	c      *cluster
 	bridge string
+	cuts   int
 }
 
 // subnet is of the namespaces: 10.<x>.<y>.0/24, by this process, so that two runs do not meet.
@@ -75,6 +76,8 @@ func newNetwork(t *testing.T, n int) *network {
 		ip("-n", ns, "addr", "add", w.address(i+1)+"/24", "dev", "eth0")
 		ip("-n", ns, "link", "set", "eth0", "up")
 		ip("-n", ns, "link", "set", "lo", "up")
+		ip("-n", ns, "neigh", "add", subnet()+".253", "lladdr", "02:00:00:00:00:01", "dev", "eth0")
+		ip("-n", ns, "route", "add", "default", "via", subnet()+".253", "table", sinkTable)
 		b := w.c.add("insecure: true\n")
 		b.wrap = []string{"ip", "netns", "exec", ns}
 		for k := range b.ports {
@@ -89,23 +92,48 @@ func newNetwork(t *testing.T, n int) *network {
 func (w *network) namespace(node int) string { return fmt.Sprintf("mn%d-%d", os.Getpid(), node) }
 func (w *network) address(node int) string   { return fmt.Sprintf("%s.%d", subnet(), node) }
 
-// cut drops every packet between a broker and the others, or lets them pass again. Clients reach all the time.
-func (w *network) cut(victim *node, cut bool) {
-	w.t.Helper()
-	what := "add"
-	if !cut {
-		what = "del"
-	}
-	for _, b := range w.c.nodes {
-		if b == victim {
-			continue
+// Ports of a broker in a namespace.
+const (
+	allPorts = "4040-4044"
+	rpcPort  = "4042"
+)
+
+// sinkTable routes to a neighbor that does not exist. Packets vanish without an
+// error, which a blackhole route would give the sender.
+const sinkTable = "9"
+
+// route is the calls of one broker to some ports of another.
+type route struct {
+	from, to *node
+	ports    string
+}
+
+// dropPackets cuts routes until heal is called. Clients still reach all brokers.
+func (w *network) dropPackets(routes ...route) (heal func()) {
+	w.cuts++
+	priority := fmt.Sprint(w.cuts) // cuts may overlap
+	ip := func(r route, args ...string) string {
+		out, err := exec.Command("ip", append([]string{"-n", w.namespace(r.from.number)}, args...)...).CombinedOutput()
+		if err != nil {
+			w.t.Fatalf("%v: ip %v: %v: %s", errNoFault, args, err, out)
 		}
-		for _, way := range [][2]*node{{victim, b}, {b, victim}} {
-			args := []string{"-n", w.namespace(way[0].number), "route", what, "blackhole", w.address(way[1].number) + "/32"}
-			if out, err := exec.Command("ip", args...).CombinedOutput(); err != nil {
-				w.t.Fatalf("the fault did not happen: ip %s: %v: %s", strings.Join(args, " "), err, out)
+		return string(out)
+	}
+	changeRules := func(verb string) {
+		for _, r := range routes {
+			ip(r, "rule", verb, "priority", priority, "to", w.address(r.to.number), "dport", r.ports, "table", sinkTable)
+		}
+	}
+	changeRules("add")
+	return func() {
+		for _, r := range routes {
+			port, _, _ := strings.Cut(r.ports, "-")
+			got := ip(r, "route", "get", w.address(r.to.number), "ipproto", "tcp", "dport", port)
+			if !strings.Contains(got, "table "+sinkTable) {
+				w.t.Errorf("%v: the route is %s", errNoFault, got)
 			}
 		}
+		changeRules("del")
 	}
 }
 

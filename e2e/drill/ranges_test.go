@@ -2,13 +2,9 @@ package drill
 
 import (
 	"context"
-	"math/rand/v2"
 	"slices"
-	"sync"
-	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
@@ -66,49 +62,4 @@ func halves(all []*v1.Range) []*v1.Range {
 		}
 	}
 	return nil
-}
-
-// TestSplitsWhileBrokersDie splits and merges ranges under load, and kills the primary of a range or the coordinator in the middle of it. Every key's records are
-// read once acknowledged, in order; after the last kill nobody writes before they are read.
-func TestSplitsWhileBrokersDie(t *testing.T) {
-	inv.Covers(t, "INV-C5", "INV-C6", "INV-D1", "INV-S18")
-	rounds := 14
-	if longDrills() {
-		rounds = 50
-	}
-	c, l, stop := underLoad(t, 1, 4, 100)
-	finish := c.follow(l)
-	stopped := false
-	for round := range rounds {
-		now := c.ranges()
-		t.Logf("round %d: %d ranges, %d records", round, len(now), l.count())
-		if round == rounds-1 {
-			stop()
-			stopped = true
-		}
-		var replaced sync.WaitGroup
-		if n := len(now); n >= 6 || n > 1 && round%3 == 2 {
-			replaced.Go(func() { c.replace(halves(now)...) })
-		} else {
-			replaced.Go(func() { c.replace(now[round%n]) })
-		}
-		if round%4 == 1 || stopped {
-			victim := c.leader()
-			if round%8 == 1 {
-				victim = c.primary(topic)
-			}
-			<-time.After(rand.N(30 * time.Millisecond)) // somewhere in the middle of it: each run tries other moments
-			victim.kill()
-			replaced.Wait()
-			victim.launch()
-			victim.await()
-		}
-		replaced.Wait()
-		if !stopped {
-			l.grow(t, 20)
-		}
-	}
-	finish()
-	c.check(l)
-	t.Logf("%d ranges at the end", len(c.ranges()))
 }

@@ -1,0 +1,190 @@
+package drill
+
+import (
+	"fmt"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
+)
+
+// A fault leaves two brokers healthy. inject or heal fails the test unless it
+// has evidence that the fault took effect.
+type fault struct {
+	name   string
+	inject func(*chaos, target) (heal func())
+
+	halfWorking bool // the broker still answers clients, and must show as unhealthy
+	allBrokers  bool // it visits every broker, and is over when inject returns
+	noBroker    bool
+}
+
+// target is where a round's faults strike.
+type target struct {
+	victim, peer *node
+	waited       delays
+}
+
+var (
+	fullDisk     = fault{name: "full-disk", inject: (*chaos).fillDisk}
+	cutLink      = fault{name: "cut-link", inject: (*chaos).cutLink, halfWorking: true}
+	bucketOutage = fault{name: "bucket-outage", inject: (*chaos).stopBucket, noBroker: true}
+
+	faults = []fault{
+		{name: "kill", inject: (*chaos).killBroker},
+		{name: "pause", inject: (*chaos).pauseBroker},
+		{name: "hung-disk", inject: (*chaos).hangDisk, halfWorking: true},
+		{name: "isolate", inject: partition(allPorts, allPorts), halfWorking: true},
+		{name: "no-calls-out", inject: partition(allPorts, ""), halfWorking: true},
+		{name: "no-calls-in", inject: partition("", allPorts), halfWorking: true},
+		{name: "no-rpc-out", inject: partition(rpcPort, ""), halfWorking: true},
+		{name: "rolling-restart", inject: (*chaos).restartBrokers, allBrokers: true},
+		fullDisk,
+		cutLink,
+	}
+	// overlaps are added to a round's fault. The empty ones leave it alone.
+	overlaps = []fault{bucketOutage, bucketOutage, fullDisk, cutLink, {}, {}, {}}
+)
+
+func selectFaults(t *testing.T, names string) (selected []fault) {
+	if names == "" {
+		return faults
+	}
+	for _, name := range slices.Compact(slices.Sorted(strings.SplitSeq(names, ","))) {
+		i := slices.IndexFunc(faults, func(f fault) bool { return f.name == name })
+		if i < 0 {
+			t.Fatalf("unknown fault %q: chaos_faults_test.go lists them", name)
+		}
+		selected = append(selected, faults[i])
+	}
+	return selected
+}
+
+func (x *chaos) killBroker(at target) func() {
+	at.victim.kill()
+	return at.victim.launch
+}
+
+func (x *chaos) pauseBroker(at target) func() {
+	at.victim.signal(syscall.SIGSTOP)
+	until(x.t, "the broker is paused", func() bool {
+		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", at.victim.Cmd.Process.Pid))
+		return err == nil && strings.Contains(string(stat), ") T ")
+	})
+	return func() { at.victim.signal(syscall.SIGCONT) }
+}
+
+func (x *chaos) restartBrokers(at target) func() {
+	for _, b := range x.c.nodes {
+		b.stop()
+		x.awaitProgress(fmt.Sprintf("while node %d is stopped", b.number), at.waited)
+		b.launch()
+		b.await()
+	}
+	return func() {}
+}
+
+// hangDisk blocks the system calls that change a disk. Unlike a frozen file
+// system, that cannot outlive the test.
+func (x *chaos) hangDisk(at target) func() {
+	resume := slow(x.t, at.victim, writes+",syncfs,fallocate,ftruncate,mkdirat,unlinkat,renameat", 600_000_000)
+	return func() {
+		defer resume()
+		threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/syscall", at.victim.Cmd.Process.Pid))
+		if !slices.ContainsFunc(threads, func(path string) bool {
+			text, _ := os.ReadFile(path)
+			call := -1
+			_, _ = fmt.Sscan(string(text), &call)
+			return call == syscall.SYS_PWRITE64 || call == syscall.SYS_FDATASYNC || call == syscall.SYS_FSYNC
+		}) {
+			x.t.Errorf("%v: no thread waits for the disk", errNoFault)
+		}
+	}
+}
+
+func (x *chaos) fillDisk(at target) func() {
+	free := fill(x.t, at.victim, 16<<20)
+	until(x.t, "the broker reports a full disk", func() bool {
+		return slices.ContainsFunc(x.c.status(at.victim).GetBrokers(), func(b *v1.Broker) bool {
+			return b.GetId() == at.victim.id && b.GetState() == "disk_full"
+		})
+	})
+	return free
+}
+
+func (x *chaos) cutLink(at target) func() {
+	return x.dropPackets(route{at.victim, at.peer, allPorts}, route{at.peer, at.victim, allPorts})
+}
+
+// partition drops the victim's calls to the other brokers' ports out, and their
+// calls to its ports in.
+func partition(out, in string) func(*chaos, target) func() {
+	return func(x *chaos, at target) func() {
+		var routes []route
+		for _, b := range x.c.nodes {
+			routes = append(routes, route{at.victim, b, out}, route{b, at.victim, in})
+		}
+		return x.dropPackets(slices.DeleteFunc(routes, func(r route) bool { return r.from == r.to || r.ports == "" })...)
+	}
+}
+
+// bucketProxy makes an S3 server reachable from the brokers' namespaces.
+type bucketProxy struct {
+	url     string
+	outage  atomic.Pointer[chan struct{}] // closed when it ends; nil without one
+	refused atomic.Int64
+}
+
+func startBucketProxy(t *testing.T) *bucketProxy {
+	gateway := objecttest.StartGateway(t)
+	gateway.Environment(t)
+	backend, err := url.Parse(gateway.URL)
+	if err != nil {
+		t.Fatal(err)
+	}
+	listener, err := net.Listen("tcp", subnet()+".254:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	p := &bucketProxy{}
+	forward := httputil.NewSingleHostReverseProxy(backend)
+	forward.ErrorHandler = func(w http.ResponseWriter, _ *http.Request, _ error) { w.WriteHeader(http.StatusBadGateway) }
+	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		outage := p.outage.Load()
+		if outage == nil {
+			forward.ServeHTTP(w, r)
+			return
+		}
+		if p.refused.Add(1)%2 == 0 { // every other request hangs
+			<-*outage
+		}
+		w.WriteHeader(http.StatusServiceUnavailable)
+	})
+	server := &httptest.Server{Listener: listener, Config: &http.Server{Handler: handler}}
+	server.Start()
+	t.Cleanup(server.Close)
+	p.url = strings.Replace(gateway.BucketURL(t), gateway.URL, server.URL, 1)
+	return p
+}
+
+func (x *chaos) stopBucket(target) func() {
+	outage := make(chan struct{})
+	before := x.bucket.refused.Load()
+	x.bucket.outage.Store(&outage)
+	return func() {
+		defer close(outage)
+		defer x.bucket.outage.Store(nil)
+		until(x.t, "a broker runs into the bucket outage", func() bool { return x.bucket.refused.Load() > before })
+	}
+}

@@ -1,0 +1,181 @@
+package drill
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"connectrpc.com/connect/v2"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/malachilog/malachi/client"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/pause"
+)
+
+// An operation is something that an administrator does during a fault.
+// Operations run one at a time, off the test's goroutine, and must succeed once
+// the fault is healed at the latest.
+type operation struct {
+	name string
+	run  func(*chaos, *rand.Rand)
+}
+
+var operations = []operation{
+	{"split", (*chaos).splitRanges},
+	{"merge", (*chaos).mergeRanges},
+	{"retention", (*chaos).expireRecords},
+	{"re-create", (*chaos).recreateTopic},
+}
+
+type adminAPI = malachiv1connect.AdminServiceClient
+
+const expiringPolicy = "expiring"
+
+// reportFailure fails the test, unless err is nil or the test is over.
+func (x *chaos) reportFailure(what string, err error) {
+	if err != nil && x.t.Context().Err() == nil {
+		x.t.Errorf("%s: %v", what, err)
+	}
+}
+
+// retry calls f until it succeeds.
+func (x *chaos) retry(what string, f func() error) {
+	ctx, cancel := context.WithTimeout(x.t.Context(), 2*stallLimit)
+	defer cancel()
+	err := f()
+	for err != nil && pause.For(ctx, 100*time.Millisecond) == nil {
+		err = f()
+	}
+	x.reportFailure(what, err)
+}
+
+// administer tries a call on one broker after the other. A final error fails
+// the test.
+func (x *chaos) administer(what string, call func(context.Context, adminAPI) error) {
+	x.retry(what, func() error {
+		ctx, cancel := context.WithTimeout(x.t.Context(), callTimeout)
+		defer cancel()
+		err := call(ctx, x.direct[x.admin].Admin())
+		if err != nil && client.AsError(what, err).Temporary() {
+			x.admin = (x.admin + 1) % len(x.direct)
+			return err
+		}
+		x.reportFailure(what, err)
+		return nil
+	})
+}
+
+func (x *chaos) createTopic(req *v1.CreateTopicRequest) {
+	x.administer("create "+req.GetName(), func(ctx context.Context, api adminAPI) error {
+		res, err := api.CreateTopic(ctx, req)
+		x.uids[req.GetName()] = res.GetTopic().GetUid()
+		return err
+	})
+}
+
+func (x *chaos) updatePolicy(req *v1.UpdatePolicyRequest) {
+	x.administer("update a policy", func(ctx context.Context, api adminAPI) error {
+		_, err := api.UpdatePolicy(ctx, req)
+		return err
+	})
+}
+
+func maxAge(d time.Duration) *v1.MaxAge {
+	return &v1.MaxAge{Bound: &v1.MaxAge_Max{Max: durationpb.New(d)}}
+}
+
+// shuffleRanges returns the active ranges of a topic in random order.
+func (x *chaos) shuffleRanges(topic string, rng *rand.Rand) (active []*v1.Range) {
+	x.administer("describe "+topic, func(ctx context.Context, api adminAPI) error {
+		res, err := api.DescribeTopic(ctx, &v1.DescribeTopicRequest{Name: topic, Page: &v1.PageRequest{PageSize: 1000}})
+		active = slices.DeleteFunc(res.GetRanges(), func(r *v1.Range) bool { return r.GetState() != v1.Range_ACTIVE })
+		return err
+	})
+	rng.Shuffle(len(active), func(i, j int) { active[i], active[j] = active[j], active[i] })
+	return active
+}
+
+// splitRanges splits one range of each topic.
+func (x *chaos) splitRanges(rng *rand.Rand) {
+	for _, h := range x.topics {
+		ranges := x.shuffleRanges(h.topic, rng)
+		if i := slices.IndexFunc(ranges, func(r *v1.Range) bool { return r.GetSlice().GetDepth() < maxDepth }); i >= 0 {
+			x.administer("split "+h.topic, func(ctx context.Context, api adminAPI) error {
+				_, err := api.SplitRange(ctx, &v1.SplitRangeRequest{Topic: h.topic, Range: ranges[i].GetId()})
+				return err
+			})
+		}
+	}
+}
+
+// mergeRanges merges two ranges of each topic.
+func (x *chaos) mergeRanges(rng *rand.Rand) {
+	for _, h := range x.topics {
+		if pair := halves(x.shuffleRanges(h.topic, rng)); pair != nil {
+			x.administer("merge "+h.topic, func(ctx context.Context, api adminAPI) error {
+				ids := []string{pair[0].GetId(), pair[1].GetId()}
+				_, err := api.MergeRanges(ctx, &v1.MergeRangesRequest{Topic: h.topic, Ranges: ids})
+				return err
+			})
+		}
+	}
+}
+
+// expireRecords turns retention on until it has passed the laggard's cursor,
+// and then lets the laggard read across the gap.
+func (x *chaos) expireRecords(*rand.Rand) {
+	x.updatePolicy(&v1.UpdatePolicyRequest{
+		Name: expiringPolicy, Settings: &v1.PolicySettings{RetentionMaxAge: maxAge(segmentAge)},
+	})
+	x.retry("retention", func() error {
+		scout := *x.laggard
+		scout.view = x.expiring.newView("scout")
+		scout.keyPrefix = "none"
+		x.laggard.calls++
+		if len(scout.fetchPage(x.t.Context(), false).GetGaps()) == 0 {
+			return errors.New("no gap is reported")
+		}
+		return nil
+	})
+	x.updatePolicy(&v1.UpdatePolicyRequest{Name: expiringPolicy, Unset: []string{"retention_max_age"}})
+	x.readToEnd(x.laggard)
+}
+
+// recreateTopic deletes and creates a topic, and writes to it through every
+// broker. What any of them acknowledges must be in the new topic.
+func (x *chaos) recreateTopic(*rand.Rand) {
+	h := newHistory("recreated", x.t.Errorf)
+	old := x.uids[h.topic]
+	if old != "" {
+		x.administer("delete "+h.topic, func(ctx context.Context, api adminAPI) error {
+			_, err := api.DeleteTopic(ctx, &v1.DeleteTopicRequest{Name: h.topic, Uid: old})
+			if connect.CodeOf(err) == connect.CodeNotFound { // an earlier attempt succeeded
+				return nil
+			}
+			return err
+		})
+	}
+	x.createTopic(&v1.CreateTopicRequest{Name: h.topic, InitialRanges: 2, Nonce: "after-" + old})
+	reader := x.newCursorReader(h, "reader")
+	// A request that timed out in the topic's last life may still arrive.
+	reader.keyPrefix = httpWriter + "/" + x.uids[h.topic]
+	x.retry("post to "+h.topic, func() error {
+		errs := make([]error, len(x.c.nodes))
+		var posts sync.WaitGroup
+		for i := range errs {
+			posts.Go(func() { errs[i] = x.postRecords(h, i, spreadKeys(fmt.Sprint(reader.keyPrefix, i))) })
+		}
+		posts.Wait()
+		if slices.Contains(errs, nil) {
+			return nil
+		}
+		return errors.Join(errs...)
+	})
+	x.readToEnd(reader)
+}
