@@ -187,7 +187,8 @@ type Coordinator struct {
 	avoid   map[storage.RangeID]map[storage.BrokerID]time.Time // not to be placed there until then
 	asked   map[storage.SegmentID]time.Time                    // when this broker last asked for a pass
 
-	unconfirmed map[storage.SegmentID]string // why the replicas of an open segment could not be opened
+	unconfirmed  map[storage.SegmentID]string   // why the replicas of an open segment could not be opened
+	failingSince map[storage.BrokerID]time.Time // since when a broker has failed to open any replica
 }
 
 // New returns a coordinator. It does no I/O.
@@ -201,6 +202,7 @@ func New(cfg Config, deps Deps) *Coordinator {
 		firsts: make(chan struct{}, cfg.Workers), busy: map[string]bool{}, changes: map[storage.RangeID]chan struct{}{},
 		avoid: map[storage.RangeID]map[storage.BrokerID]time.Time{}, history: history{settle: cfg.SettleTime, rolled: map[storage.RangeID]time.Time{}},
 		asked: map[storage.SegmentID]time.Time{}, unconfirmed: map[storage.SegmentID]string{},
+		failingSince: map[storage.BrokerID]time.Time{},
 	}
 	c.upkeep = upkeep.New(upkeep.Deps{
 		Self: cfg.Self, Boot: cfg.Boot, ControlPlane: deps.ControlPlane, Topics: c.topics(false), Own: deps.Replicas(cfg.Self), Local: deps.Local, Copies: deps.Copies,

@@ -121,18 +121,15 @@ func (c *Coordinator) elsewhere(r *metadata.Range, seg *metadata.Segment) bool {
 		}
 		return n
 	}
-	patience := openPatience
-	switch {
-	case err != nil:
-		return false
-	case failed(next) < failed(seg.Replicas):
-	case failed(next[:1]) < failed(seg.Replicas[:1]):
-		// A quorum can do without a follower, but not without its primary. The
-		// same disks get the next segment, so first let a slow one finish.
-		patience *= 3
-	default:
+	if err != nil {
 		return false
 	}
+	// A quorum can do without a follower, but not without its primary.
+	betterPrimary := failed(next[:1]) < failed(seg.Replicas[:1]) && c.opensNothing(seg.Primary())
+	if !betterPrimary && failed(next) >= failed(seg.Replicas) {
+		return false
+	}
+	patience := openPatience
 	for _, old := range slices.Backward(r.Closed) {
 		if old.State != metadata.SegmentAbandoned || patience >= openLongest {
 			break
@@ -243,7 +240,25 @@ func (c *Coordinator) openOne(ctx context.Context, b storage.BrokerID, o wire.Op
 	}
 	ctx, cancel := context.WithTimeout(ctx, openPatience)
 	defer cancel()
-	return w.Open(ctx, o)
+	began := c.deps.Now()
+	err = w.Open(ctx, o)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if err == nil {
+		delete(c.failingSince, b)
+	} else if c.failingSince[b].IsZero() {
+		c.failingSince[b] = began
+	}
+	return err
+}
+
+// opensNothing tells a broker that is stuck from one that is slow, and would
+// only get more to do from a new segment.
+func (c *Coordinator) opensNothing(b storage.BrokerID) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	since, failing := c.failingSince[b]
+	return failing && c.deps.Now().Sub(since) >= 3*openPatience
 }
 
 // openLate tells the followers that have not confirmed again and again, until each has or the segment is closed: opening is idempotent. late are
