@@ -104,7 +104,8 @@ journal_max_bytes: 1GiB
 # name at this machine. Listeners beyond loopback also serve IP addresses, and any name while this is not set. No default.
 # allowed_hosts: [logs.example.net]
 
-# How long the newest closed segment of a range keeps its local copies, whatever the policy says.
+# How long the newest closed segment of a range keeps its local copies, whatever the policy says. Retried batches are
+# recognized for this long; if it is less than an hour, still for an hour as long as the bucket answers.
 producer_expiry: 1h
 
 # How long objects stay in the bucket after their segment or topic was deleted.

@@ -1,0 +1,31 @@
+package broker
+
+import (
+	"context"
+	"errors"
+	"testing"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
+)
+
+func TestDegradedBrokerTurnsClientsAway(t *testing.T) {
+	healthy, degrade := context.WithCancelCause(t.Context())
+	defer degrade(nil)
+	g := &gate{whileHealthy: func() context.Context { return healthy }} // a call that passes would panic
+	errs := map[string]error{}
+	errs["long poll"] = g.guardRead(t.Context(), func(ctx context.Context) error {
+		degrade(storage.ErrUnavailable)
+		<-ctx.Done()
+		return ctx.Err()
+	})
+	_, errs["produce"] = g.Produce(t.Context(), &v1.ProduceRequest{})
+	_, errs["fetch"] = g.Fetch(t.Context(), &v1.FetchRequest{})
+	_, errs["poll"] = g.Poll(t.Context(), &v1.PollRequest{})
+	errs["subscribe"] = g.Subscribe(t.Context(), &v1.SubscribeRequest{}, nil)
+	for call, err := range errs {
+		if !errors.Is(err, storage.ErrUnavailable) {
+			t.Errorf("%s: %v", call, err)
+		}
+	}
+}
