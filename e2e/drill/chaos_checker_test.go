@@ -115,6 +115,17 @@ func (h *history) findBehind(goal map[string]int) map[string][]string {
 	return behind
 }
 
+func (v *view) hasReached(goal map[string]int) bool {
+	v.h.mu.Lock()
+	defer v.h.mu.Unlock()
+	for key, n := range goal {
+		if v.next[key] < n {
+			return false
+		}
+	}
+	return true
+}
+
 // reportViolation is called with the history's lock held.
 func (v *view) reportViolation(format string, args ...any) {
 	if v.h.violations++; v.h.violations <= maxViolations {

@@ -200,13 +200,15 @@ func (r *cursorReader) fetchPage(ctx context.Context, wantTail bool) *v1.FetchRe
 	return page
 }
 
-// readToEnd reads until a broker reports the end of the topic.
+// readToEnd reads until a broker reports the end of the topic. While writers
+// run there may be none, so it also stops beyond all that was sent before.
 func (x *chaos) readToEnd(r *cursorReader) {
 	acked := r.h.copyAcked()
+	beyond := r.h.planGoal(1)
 	x.retry("read "+r.h.topic, func() error {
 		for {
 			switch page := r.fetchPage(x.t.Context(), true); {
-			case page.GetAtTail():
+			case page.GetAtTail(), len(beyond) > 0 && r.hasReached(beyond):
 				r.checkEnd(acked)
 				return nil
 			case len(page.GetRecords()) == 0:

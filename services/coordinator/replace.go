@@ -109,8 +109,10 @@ func (c *Coordinator) replace(ctx context.Context, most int, ids []storage.Range
 			into := next.Range(ids[0]).Children
 			c.openHeads(ctx, into)
 			return into, nil
-		case final || try == replaceTries || !errors.Is(err, storage.ErrConflict):
+		case final || !errors.Is(err, storage.ErrConflict):
 			return nil, err
+		case try == replaceTries: // as text: a conflict would tell the caller to give up
+			return nil, fmt.Errorf("segments keep changing (%s); retry: %w", storage.Text(err), storage.ErrUnavailable)
 		}
 	}
 }

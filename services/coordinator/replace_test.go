@@ -165,3 +165,16 @@ func TestMergeThatFindsOneHalf(t *testing.T) {
 		}
 	})
 }
+
+// Losing the race against a failover does not make a split impossible.
+func TestSplitThatKeepsLosingARaceIsRetryable(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		whole := w.topic("orders").Owners()[0].ID
+		w.refuse = storage.ErrConflict
+		_, err := w.coordinator().Replace(t.Context(), whole)
+		if !errors.Is(err, storage.ErrUnavailable) || errors.Is(err, storage.ErrConflict) {
+			t.Errorf("got %v, want a retryable error", err)
+		}
+	})
+}
