@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -22,7 +23,8 @@ func TestDegradedBrokerTurnsClientsAway(t *testing.T) {
 	_, errs["produce"] = g.Produce(t.Context(), &v1.ProduceRequest{})
 	_, errs["fetch"] = g.Fetch(t.Context(), &v1.FetchRequest{})
 	_, errs["poll"] = g.Poll(t.Context(), &v1.PollRequest{})
-	errs["subscribe"] = g.Subscribe(t.Context(), &v1.SubscribeRequest{}, nil)
+	var stream malachiv1connect.FetchServiceSubscribeServerStream
+	errs["subscribe"] = g.Subscribe(t.Context(), &v1.SubscribeRequest{}, stream)
 	for call, err := range errs {
 		if !errors.Is(err, storage.ErrUnavailable) {
 			t.Errorf("%s: %v", call, err)

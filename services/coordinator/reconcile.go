@@ -112,6 +112,7 @@ func (c *Coordinator) startPass(id storage.SegmentID, why replication.Reason) {
 	c.spawnOne("pass "+id.String(), func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, 2*time.Minute) // a blocked one begins anew at the next look
 		defer cancel()
+		c.unchanged(ctx, id.Range) // a split or merge seals it anyway, and would lose the race
 		if err := c.pass(ctx, id, why); err != nil && c.ctx.Err() == nil {
 			c.log.WarnContext(ctx, "segment could not be closed", "segment", id.String(), "reason", string(why), "error", err)
 		}

@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/replication"
 )
 
 // TestSplitAndMergeWithRecords: the segments that are open end where their copies say, and the new ranges have a head each when the answer comes.
@@ -64,6 +65,7 @@ func TestWritersWaitForASplit(t *testing.T) {
 		w.onReplace = func() {
 			w.onReplace = nil
 			go func() { _, err := c.ensureHead(t.Context(), whole); writer <- err }()
+			c.startPass(storage.SegmentID{Range: whole}, replication.ReasonFenced) // as a fenced replica asks
 			synctest.Wait()
 		}
 		if _, err := c.Replace(t.Context(), whole); err != nil {
