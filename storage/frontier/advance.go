@@ -8,38 +8,31 @@ import (
 
 // Advance moves f up to p, to which a reader of that part of f has come, and reports whether it stands there then. It never moves back: where f is behind p already, or
 // does not have all of p's slice, it stays as it is. Both must fit v.
+// It changes f.Positions in place.
 func (f *Frontier) Advance(p Position, v View) bool {
-	first, n := -1, 0
+	first, end := f.FindOverlap(p.Slice)
 	next := p.Slice.First()
-	for i, at := range f.Positions {
-		if !at.Slice.Meets(p.Slice) {
-			continue
-		}
+	for _, at := range f.Positions[first:end] {
 		if at == p {
 			return true
 		}
-		if n > 0 && at.Slice.First() != next || n == 0 && at.Slice.First() > next || !ahead(p, at, v) {
+		if at.Slice.First() > next || !ahead(p, at, v) {
 			return false
 		}
-		if n == 0 {
-			first = i
-		}
-		n++
 		next = at.Slice.Last() + 1
 	}
-	if n == 0 || next <= p.Slice.Last() && next != 0 {
+	if first == end || next <= p.Slice.Last() && next != 0 {
 		return false
 	}
-	var rest []Position
+	moved := []Position{p}
 	if at := f.Positions[first]; at.Slice != p.Slice && at.Slice.Covers(p.Slice) {
 		// Who reads a range that came of another one has read that to its end.
 		if r, ok := v.Range(at.Range); ok && r.Closed && !r.Gone {
 			at.Offset = r.End.Next()
 		}
-		rest = remainder(at, p.Slice)
+		moved = splitAround(at, p)
 	}
-	f.Positions = slices.Concat(f.Positions[:first], []Position{p}, rest, f.Positions[first+n:])
-	f.Sort()
+	f.Positions = slices.Replace(f.Positions, first, end, moved...)
 	if int(f.Rotation) >= len(f.Positions) {
 		f.Rotation = 0
 	}

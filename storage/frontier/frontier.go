@@ -196,8 +196,20 @@ func (f *Frontier) Fit(v View) error {
 // parents is entered when both are finished; until then the finished one stays. Lineage is followed, never jumped over, and who is Untold stays where he is. f must fit v.
 // It reports whether any has moved.
 func (f *Frontier) Resolve(v View) (moved bool) {
-	for f.resolveOnce(v) {
+	for i := 0; i < len(f.Positions); {
+		from, to, entered := f.findChild(i, v)
+		if entered == nil {
+			i++
+			continue
+		}
+		if !moved { // copies of f share the array
+			f.Positions = slices.Clone(f.Positions)
+		}
+		f.Positions = slices.Replace(f.Positions, from, to, entered...)
 		moved = true
+		// Earlier positions need no second visit: a merge that one of them
+		// waits for is also found from its other parent.
+		i = from
 	}
 	if n := uint32(len(f.Positions)); f.Rotation >= n {
 		f.Rotation = 0
@@ -205,30 +217,66 @@ func (f *Frontier) Resolve(v View) (moved bool) {
 	return moved
 }
 
-func (f *Frontier) resolveOnce(v View) bool {
-	for i, p := range f.Positions {
-		r, ok := v.Range(p.Range)
-		if !ok || !Finished(p, r) || Untold(p, r) {
-			continue
-		}
-		for _, id := range r.Children {
-			child, ok := v.Range(id)
-			if ok && f.enter(i, child, v) {
-				return true
+// findChild returns the positions that replace Positions[from:to] when position
+// i enters a child range, or nil if it cannot enter one.
+func (f *Frontier) findChild(i int, v View) (from, to int, entered []Position) {
+	p := f.Positions[i]
+	r, ok := v.Range(p.Range)
+	if !ok || !Finished(p, r) || Untold(p, r) {
+		return 0, 0, nil
+	}
+	for _, id := range r.Children {
+		child, ok := v.Range(id)
+		start := Position{Range: child.ID, Slice: child.Slice}
+		switch {
+		case !ok:
+		case p.Slice.Covers(child.Slice): // a split: the other children take the rest
+			return i, i + 1, splitAround(p, start)
+		case child.Slice.Covers(p.Slice):
+			if from, to = f.FindOverlap(child.Slice); canEnter(f.Positions[from:to], child, v) {
+				return from, to, []Position{start}
 			}
 		}
 	}
-	return false
+	return 0, 0, nil
+}
+
+// FindOverlap returns the bounds of the positions whose slices overlap s.
+func (f *Frontier) FindOverlap(s storage.Slice) (from, to int) {
+	return SearchSlices(len(f.Positions), func(i int) storage.Slice { return f.Positions[i].Slice }, s)
+}
+
+// SearchSlices returns the bounds of the slices that overlap s, among n
+// disjoint slices in keyspace order.
+func SearchSlices(n int, slice func(int) storage.Slice, s storage.Slice) (from, to int) {
+	first, last := s.First(), s.Last()
+	from = sort.Search(n, func(i int) bool { return slice(i).Last() >= first })
+	to = sort.Search(n, func(i int) bool { return slice(i).First() > last })
+	return from, to
+}
+
+// FindOffset returns f's offset in the range and slice of p, if f has a
+// position with exactly that range and slice.
+func (f *Frontier) FindOffset(p Position) (storage.Offset, bool) {
+	i, to := f.FindOverlap(p.Slice)
+	if i == to || f.Positions[i].Range != p.Range || f.Positions[i].Slice != p.Slice {
+		return 0, false
+	}
+	return f.Positions[i].Offset, true
+}
+
+// Contains reports whether p is one of f's positions.
+func (f *Frontier) Contains(p Position) bool {
+	offset, ok := f.FindOffset(p)
+	return ok && offset == p.Offset
 }
 
 // Bound is the offset at which reading on from p meets f: 0 if f lies before p's range, MaxOffset+1 if it lies behind. Both must fit v.
 func (f *Frontier) Bound(p Position, v View) storage.Offset {
-	first := sort.Search(len(f.Positions), func(i int) bool { return f.Positions[i].Slice.Last() >= p.Slice.First() })
+	from, to := f.FindOverlap(p.Slice)
 	behind := storage.Offset(0)
-	for _, at := range f.Positions[first:] {
+	for _, at := range f.Positions[from:to] {
 		switch {
-		case at.Slice.First() > p.Slice.Last():
-			return behind
 		case at.Range == p.Range:
 			behind = max(behind, at.Offset)
 		case !follows(p.Range, at.Range, v):
@@ -240,18 +288,35 @@ func (f *Frontier) Bound(p Position, v View) storage.Offset {
 
 // follows reports whether a range came of another one, by any number of splits and merges.
 func follows(id, from storage.RangeID, v View) bool {
-	seen := map[storage.RangeID]bool{}
-	for next := []storage.RangeID{id}; len(next) > 0; {
-		r, ok := v.Range(next[0])
-		next = next[1:]
+	// Most searches follow one short path, for which a set costs more than it saves.
+	const shortPath = 64
+	var seen map[storage.RangeID]bool
+	target, _ := v.Range(from)
+	stack := append(make([]storage.RangeID, 0, 16), id)
+	for visits := 0; len(stack) > 0; visits++ {
+		r, _ := v.Range(stack[len(stack)-1])
+		stack = stack[:len(stack)-1]
+		if slices.Contains(r.Parents, from) {
+			return true
+		}
+		if visits == shortPath {
+			seen = map[storage.RangeID]bool{}
+		}
+		top := len(stack)
 		for _, parent := range r.Parents {
-			if parent == from {
-				return true
+			older := parent.Timeline == from.Timeline && parent.Seq < from.Seq // ranges are numbered in order
+			if older || seen[parent] {
+				continue
 			}
-			before := parent.Timeline == from.Timeline && parent.Seq < from.Seq // ranges are numbered in the order in which they came
-			if ok && !before && !seen[parent] {
+			if seen != nil {
 				seen[parent] = true
-				next = append(next, parent)
+			}
+			stack = append(stack, parent)
+		}
+		// The parent that shares keys with the target leads straight to it.
+		if len(stack) > top+1 {
+			if first, _ := v.Range(stack[top]); first.Slice.Meets(target.Slice) {
+				slices.Reverse(stack[top:])
 			}
 		}
 	}
@@ -292,31 +357,11 @@ func (f *Frontier) Recover(v View) {
 	f.Sort()
 }
 
-// enter puts child in the place of the finished positions that it follows. One that came of a split replaces a part of position i's slice; the
-// others of that slice are entered by the other children.
-func (f *Frontier) enter(i int, child Range, v View) bool {
-	at := f.Positions[i]
-	if at.Slice.Covers(child.Slice) { // a split: the child gets its part
-		var out []Position
-		out = append(out, f.Positions[:i]...)
-		out = append(out, remainder(at, child.Slice)...)
-		out = append(out, Position{Range: child.ID, Slice: child.Slice})
-		out = append(out, f.Positions[i+1:]...)
-		f.Positions = out
-		f.Sort()
-		return true
-	}
-	if !child.Slice.Covers(at.Slice) {
-		return false
-	}
-	// A merge, or a child of a range of which this position holds a part: everything of the child's slice must be finished, and be here.
-	keep := f.Positions[:0:0]
+// canEnter reports whether positions cover all of a child's slice and have
+// finished its parents.
+func canEnter(positions []Position, child Range, v View) bool {
 	next := child.Slice.First()
-	for _, p := range f.Positions {
-		if !child.Slice.Covers(p.Slice) {
-			keep = append(keep, p)
-			continue
-		}
+	for _, p := range positions {
 		if p.Slice.First() != next {
 			return false
 		}
@@ -329,26 +374,25 @@ func (f *Frontier) enter(i int, child Range, v View) bool {
 			return false
 		}
 	}
-	if next != child.Slice.Last()+1 {
-		return false
-	}
-	f.Positions = append(keep, Position{Range: child.ID, Slice: child.Slice})
-	f.Sort()
-	return true
+	return next == child.Slice.Last()+1
 }
 
-// remainder is p without the part of its slice that is taken: the other halves on the way down.
-func remainder(p Position, taken storage.Slice) []Position {
-	var out []Position
-	for s := p.Slice; s != taken; {
+// splitAround returns inner and the rest of p's slice, in keyspace order.
+func splitAround(p, inner Position) []Position {
+	out := make([]Position, 1+inner.Slice.Depth-p.Slice.Depth)
+	left, right := 0, len(out)-1
+	for s := p.Slice; s != inner.Slice; {
 		low, high := s.Halves()
-		if low.Covers(taken) {
-			out = append(out, Position{p.Range, high, p.Offset})
+		if low.Covers(inner.Slice) {
+			out[right] = Position{p.Range, high, p.Offset}
+			right--
 			s = low
 		} else {
-			out = append(out, Position{p.Range, low, p.Offset})
+			out[left] = Position{p.Range, low, p.Offset}
+			left++
 			s = high
 		}
 	}
+	out[left] = inner
 	return out
 }

@@ -6,7 +6,6 @@
 package group
 
 import (
-	"cmp"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -330,11 +329,11 @@ func (e *edit) commit(c *Change, w Worked) error {
 	if err := one.Fit(e.topic); err != nil {
 		return err
 	}
-	i, there := slices.BinarySearchFunc(e.Positions, w.Slice.First(), func(p Position, first storage.Position) int { return cmp.Compare(p.Slice.First(), first) })
-	same := there && e.Positions[i].Range == w.Range && e.Positions[i].Slice == w.Slice
+	i, end := findOverlap(e.Positions, w.Slice)
+	same := i < end && e.Positions[i].Range == w.Range && e.Positions[i].Slice == w.Slice
 	switch {
 	case !same:
-		if err := e.commitOther(c, w); err != nil {
+		if err := e.commitOther(c, w, i, end); err != nil {
 			return err
 		}
 	case !e.Positions[i].of(c.Member, c.Generation):
@@ -342,7 +341,7 @@ func (e *edit) commit(c *Change, w Worked) error {
 	case w.Offset > e.Positions[i].Offset:
 		e.Positions[i].Offset, e.Committed = w.Offset, c.Time
 	}
-	for i := range e.Positions {
+	if i, end = findOverlap(e.Positions, w.Slice); i < end {
 		if p := &e.Positions[i]; w.Idle && p.Position == w.Position && !p.Next.IsZero() {
 			e.give(p)
 		}
@@ -354,47 +353,38 @@ func (e *edit) commit(c *Change, w Worked) error {
 func (p *Position) of(m MemberID, since uint64) bool { return p.Owner == m && p.Since <= since }
 
 // commitOther moves the member into another range, or to where a range was cut otherwise.
-func (e *edit) commitOther(c *Change, w Worked) error {
-	f := Part(e.Group, func(p *Position) bool { return p.of(c.Member, c.Generation) })
-	if !covers(f.Positions, w.Slice) {
-		return fmt.Errorf("range %s: %w", w.Range, ErrNotOwner)
+// Positions[from:to] are those that overlap w.
+func (e *edit) commitOther(c *Change, w Worked, from, to int) error {
+	var f frontier.Frontier
+	for _, p := range e.Positions[from:to] {
+		if !p.of(c.Member, c.Generation) {
+			return fmt.Errorf("range %s: %w", w.Range, ErrNotOwner)
+		}
+		f.Positions = append(f.Positions, p.Position)
 	}
 	if !f.Advance(w.Position, e.topic) {
 		return nil // it is further already
 	}
 	e.Committed = c.Time
-	others := Part(e.Group, func(p *Position) bool { return !p.of(c.Member, c.Generation) })
-	e.inherit(append(f.Positions, others.Positions...))
+	e.Positions = slices.Replace(e.Positions, from, to, e.inheritOwners(e.Positions[from:to], f.Positions)...)
 	return nil
 }
 
-// covers reports whether positions, in keyspace order, have all of a slice.
-func covers(ps []frontier.Position, s storage.Slice) bool {
-	next := s.First()
-	for _, p := range ps {
-		if !p.Slice.Meets(s) {
-			continue
-		}
-		if p.Slice.First() > next {
-			return false
-		}
-		if next = p.Slice.Last() + 1; next > s.Last() || next == 0 {
-			return true
-		}
-	}
-	return false
+// findOverlap returns the bounds of the positions whose slices overlap s.
+func findOverlap(ps []Position, s storage.Slice) (from, to int) {
+	return frontier.SearchSlices(len(ps), func(i int) storage.Slice { return ps[i].Slice }, s)
 }
 
-// inherit puts positions in the place of those that there are. Each belongs to who has had its slice; what came of several owners' is nobody's.
-func (e *edit) inherit(now []frontier.Position) {
-	old := e.Positions
-	e.Positions = make([]Position, len(now))
+// inheritOwners gives each new position the owner of the old positions that it
+// replaces. A position that replaces those of several owners has none.
+func (e *edit) inheritOwners(old []Position, now []frontier.Position) []Position {
+	out := make([]Position, len(now))
 	for i, p := range now {
 		n := Position{Position: p}
 		first := true
-		for _, o := range old {
+		from, to := findOverlap(old, p.Slice)
+		for _, o := range old[from:to] {
 			switch {
-			case !o.Slice.Meets(p.Slice):
 			case first:
 				n.Owner, n.Next, n.Since, first = o.Owner, o.Next, o.Since, false
 			case o.Owner != n.Owner:
@@ -409,9 +399,9 @@ func (e *edit) inherit(now []frontier.Position) {
 				}
 			}
 		}
-		e.Positions[i] = n
+		out[i] = n
 	}
-	slices.SortFunc(e.Positions, func(a, b Position) int { return cmp.Compare(a.Slice.First(), b.Slice.First()) })
+	return out
 }
 
 // Outgrown reports whether the group has finished a range that others came after, which its record does not name yet.
@@ -434,6 +424,6 @@ func followed(g *Group, v frontier.View) (f frontier.Frontier, moved bool) {
 
 func (e *edit) follow() {
 	if f, moved := followed(e.Group, e.topic); moved {
-		e.inherit(f.Positions)
+		e.Positions = e.inheritOwners(e.Positions, f.Positions)
 	}
 }
