@@ -100,6 +100,12 @@ groups:
         annotations:
           summary: "Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind in {{ $labels.topic }}"
           runbook: docs/alerts.md#malachigroupbehind
+      - alert: MalachiGroupRecordsExpired
+        expr: max by (topic, group) (max_over_time(malachi_group_expired_records[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Retention deleted {{ $value }} records of {{ $labels.topic }} before group {{ $labels.group }} committed them"
+          runbook: docs/alerts.md#malachigrouprecordsexpired
       - alert: MalachiClockWrong
         expr: malachi_clock_trusted_ratio == 0
         for: 10m

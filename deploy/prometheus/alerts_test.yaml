@@ -24,6 +24,7 @@ tests:
       - {series: 'malachi_bucket_request_duration_seconds_count{operation="put", outcome="denied"}', values: '0+10x120'}
       - {series: 'malachi_tier_missing{instance="a"}', values: '1x120'}
       - {series: 'malachi_group_lag_seconds{topic="orders", group="bills"}', values: '4000x98 stale 4000x20'}
+      - {series: 'malachi_group_expired_records{topic="orders", group="bills"}', values: '0x100 90 0x18'}
       - {series: 'malachi_clock_trusted_ratio{instance="a"}', values: '0x120'}
       - {series: 'malachi_tls_certificate_end_seconds{instance="a"}', values: '100000x120'}
     promql_expr_test:
@@ -40,6 +41,7 @@ tests:
           - {labels: '{alertname="MalachiDiskFillsSoon"}', value: 1}
           - {labels: '{alertname="MalachiDiskFull"}', value: 1}
           - {labels: '{alertname="MalachiGroupBehind"}', value: 1}
+          - {labels: '{alertname="MalachiGroupRecordsExpired"}', value: 1}
           - {labels: '{alertname="MalachiNoLeader"}', value: 1}
           - {labels: '{alertname="MalachiObjectsMissing"}', value: 1}
           - {labels: '{alertname="MalachiQuorumSlow"}', value: 1}
@@ -67,6 +69,7 @@ tests:
       - {series: 'malachi_bucket_request_duration_seconds_count{operation="put", outcome="not_found"}', values: '0+10x120'}
       - {series: 'malachi_tier_missing{instance="a"}', values: '0x120'}
       - {series: 'malachi_group_lag_seconds{topic="orders", group="bills"}', values: '5x120'}
+      - {series: 'malachi_group_expired_records{topic="orders", group="bills"}', values: '0x120'}
       - {series: 'malachi_clock_trusted_ratio{instance="a"}', values: '1x120'}
       - {series: 'malachi_tls_certificate_end_seconds{instance="a"}', values: '1000000x120'}
     promql_expr_test:

@@ -21,13 +21,17 @@ func delivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) err
 	for _, d := range had {
 		key := d.GetSlice()
 		named := storage.Slice{Prefix: key.GetPrefix(), Depth: uint8(min(key.GetDepth(), math.MaxUint8))}
-		i := slices.IndexFunc(f.Positions, func(p frontier.Position) bool {
+		var from, to int
+		if named.Valid() {
+			from, to = f.FindOverlap(named)
+		}
+		i := slices.IndexFunc(f.Positions[from:to], func(p frontier.Position) bool {
 			r := t.Range(p.Range)
-			return r != nil && named.Valid() && r.Slice.Covers(named) && p.Slice.Meets(named)
+			return r != nil && r.Slice.Covers(named)
 		})
 		switch {
 		case i >= 0:
-			f.Positions[i].Offset = max(f.Positions[i].Offset, storage.Offset(d.GetOffset()))
+			f.Positions[from+i].Offset = max(f.Positions[from+i].Offset, storage.Offset(d.GetOffset()))
 		case !gone:
 			return fmt.Errorf("records were delivered from a range that it does not name, with slice %s: %w", named, frontier.ErrMalformed)
 		}

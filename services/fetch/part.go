@@ -7,7 +7,6 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/frontier"
 )
@@ -19,6 +18,8 @@ type Part struct {
 	Over func() bool
 	// Cursor is the token of a place.
 	Cursor func(frontier.Frontier) (string, error)
+	// End is where reading stops; nil: nowhere.
+	End *frontier.Frontier
 	// Uncounted: nobody reads it, so it is not observed.
 	Uncounted bool
 }
@@ -30,6 +31,7 @@ func (s *Service) Page(ctx context.Context, t *metadata.Topic, f frontier.Fronti
 		return nil, err
 	}
 	r.part = part
+	r.end = part.End
 	return s.page(ctx, t, &f, r)
 }
 
@@ -55,19 +57,50 @@ func (s *Service) Delivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.D
 // BadCursor gives the error of a cursor its reason.
 func (s *Service) BadCursor(err error) error { return badCursor(err) }
 
-// Behind is how many offsets of a range lie behind one of them. A range that has ended answers from its record.
-func (s *Service) Behind(ctx context.Context, r *metadata.Range, from storage.Offset) (uint64, error) {
-	end := r.SealedEnd
-	if r.Open != nil {
-		var err error
-		if end, err = s.deps.Replicas.Committed(ctx, r.Open); err != nil {
-			return 0, err
+// ParseCursor reads a cursor of a topic that came from a linearizable read.
+func (s *Service) ParseCursor(t *metadata.Topic, cursor string) (frontier.Frontier, error) {
+	f, err := parseCursor(t, cursor)
+	return f, badCursor(err)
+}
+
+// IsAtEnd reports whether f has certainly reached end or, if that is nil, the
+// tail. The topic must come from a linearizable read.
+func (s *Service) IsAtEnd(ctx context.Context, t *metadata.Topic, f frontier.Frontier, end *frontier.Frontier) bool {
+	f.Resolve(metadata.Lineage{Topic: t})
+	if end != nil {
+		return (&request{end: end}).reached(t, &f)
+	}
+	tail, known := s.atTail(ctx, t, &f)
+	return tail && known
+}
+
+// CheckOffsets fails with BEYOND_END if a position of f is beyond the end of its
+// range, and with a retryable error if an end is unknown. Positions up to one
+// of the verified frontiers need no call to a primary.
+func (s *Service) CheckOffsets(
+	ctx context.Context, t *metadata.Topic, f frontier.Frontier, verified ...frontier.Frontier,
+) error {
+	for _, p := range f.Positions {
+		r := t.Range(p.Range)
+		covers := func(v frontier.Frontier) bool {
+			offset, ok := v.FindOffset(p)
+			return ok && p.Offset <= offset
+		}
+		if r == nil || r.Restored || p.Offset <= r.SealedEnd.Next() || slices.ContainsFunc(verified, covers) {
+			continue
+		}
+		end := r.SealedEnd
+		if r.Open != nil {
+			var err error
+			if end, err = s.deps.Replicas.Committed(ctx, r.Open); err != nil {
+				return s.blocked(r, err)
+			}
+		}
+		if err := s.checkEnd(ctx, t, &f, &p, end); err != nil {
+			return err
 		}
 	}
-	if from = max(from, r.Start); storage.EndBefore(from) >= end {
-		return 0, nil
-	}
-	return uint64(end.Next() - from), nil
+	return nil
 }
 
 // Next is when the next record behind a place was taken; zero: there is none.

@@ -53,6 +53,7 @@ type GroupLag struct {
 	Topic, Group string
 	Records      uint64
 	Oldest       time.Duration
+	Expired      uint64 // records that retention deleted unread
 }
 
 // look is what one scrape has found out. Several may run at a time.
@@ -181,10 +182,13 @@ const others = "_others"
 func (s *observed) groups(lags func() []GroupLag) {
 	records := s.gauge("malachi.group.lag_records", "{record}", "Records that a consumer group has not worked off, of topics that this broker coordinates.")
 	oldest := s.gauge("malachi.group.lag", "s", "Age of the oldest record that a consumer group has not worked off.")
+	expired := s.gauge("malachi.group.expired_records", "{record}",
+		"Records that retention deleted before a consumer group committed them, until the group passes the gap.")
 	s.reads = append(s.reads, func(o metric.Observer, _ *look) {
 		tell := func(l GroupLag) {
 			of := metric.WithAttributeSet(attribute.NewSet(attribute.String("topic", l.Topic), attribute.String("group", l.Group)))
 			o.ObserveInt64(records, int64(l.Records), of)
+			o.ObserveInt64(expired, int64(l.Expired), of)
 			o.ObserveInt64(oldest, int64(l.Oldest/time.Second), of)
 		}
 		all := lags()
@@ -195,6 +199,7 @@ func (s *observed) groups(lags func() []GroupLag) {
 			rest := GroupLag{Topic: others, Group: others}
 			for _, l := range all[maxSeries:] {
 				rest.Records, rest.Oldest = rest.Records+l.Records, max(rest.Oldest, l.Oldest)
+				rest.Expired += l.Expired
 			}
 			tell(rest)
 		}

@@ -50,7 +50,7 @@ func openedAs(t testing.TB, groups int, cfg Config) *Telemetry {
 	no, none := func() bool { return false }, func() int { return 0 }
 	lags := make([]GroupLag, groups)
 	for i := range lags {
-		lags[i] = GroupLag{"orders", fmt.Sprint("bills-", i), 2, time.Duration(i) * time.Second}
+		lags[i] = GroupLag{"orders", fmt.Sprint("bills-", i), 2, time.Duration(i) * time.Second, 3}
 	}
 	if err := m.Observe(Gauges{
 		Journal: func() journal.Stats { return journal.Stats{} }, StorageFailed: no, DiskFull: no, Serving: none, Topics: none, Leaderless: none, Blocked: none,
@@ -123,6 +123,9 @@ func TestSeriesAreBounded(t *testing.T) {
 		}
 		if got := sum["malachi_topic_produce_records_total"]; got != float64(topics*(round+1)) {
 			t.Errorf("%v records in all in round %d", got, round)
+		}
+		if got := sum["malachi_group_expired_records"]; got != 3*topics {
+			t.Errorf("%v expired records, want %d", got, 3*topics)
 		}
 		if series["malachi_group_lag_records"] != maxSeries+1 || sum["malachi_group_lag_records"] != 2*topics || !strings.Contains(out, `malachi_group_lag_seconds{group="_others",topic="_others"} 2999`) {
 			t.Errorf("%d series of groups, %v records", series["malachi_group_lag_records"], sum["malachi_group_lag_records"])

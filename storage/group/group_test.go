@@ -212,3 +212,18 @@ func TestHandedOverWhenGivenUp(t *testing.T) {
 		t.Errorf("the range that is to be handed over has the owner %v and next %v", p.Owner, p.Next)
 	}
 }
+
+// TestDelayedPollReleasesNothing: a Poll from before a rebalance arrives after
+// it. Its retry may have fetched records of the range in the meantime.
+func TestDelayedPollReleasesNothing(t *testing.T) {
+	inv.Covers(t, "INV-G1")
+	g, l := joined(t)
+	at := Place{Member: MemberID{1}, Generation: g.Generation - 1, Frontier: Part(g, func(*Position) bool { return true })}
+	if s := Stand(g, at, at, l); len(s.Worked) != 0 || !s.NeedsNewCursor(at) {
+		t.Errorf("with a cursor from before the rebalance: %+v", s)
+	}
+	at.Generation++
+	if s := Stand(g, at, at, l); len(s.Worked) != 1 || !s.Worked[0].Idle {
+		t.Errorf("with a current cursor: %+v", s)
+	}
+}

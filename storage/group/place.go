@@ -22,6 +22,9 @@ type Standing struct {
 	Read frontier.Frontier
 	// Held are the positions that it is to give up and still has in hand, at where it has read to.
 	Held []frontier.Position
+	// Unconfirmed: the member could release a position, but its cursor predates
+	// the current assignment. It needs a new cursor and must poll with that.
+	Unconfirmed bool
 }
 
 // Stand returns where a member stands that has read to one place and has worked off everything up to another.
@@ -29,12 +32,18 @@ func Stand(g *Group, read, worked Place, v frontier.View) Standing {
 	s := Standing{}
 	at, done := read.in(g, v), worked.in(g, v)
 	leaving := func(p frontier.Position) bool {
-		return slices.ContainsFunc(g.Positions, func(r Position) bool { return !r.Next.IsZero() && r.Slice.Meets(p.Slice) })
+		return g.anyOverlaps(p.Slice, func(r Position) bool { return !r.Next.IsZero() })
 	}
 	for _, p := range done.Positions {
 		// Nothing is given up that nobody waits for: a command that comes late would take it from a member that has read on meanwhile.
-		w := Worked{Position: p, Idle: leaving(p) && slices.Contains(at.Positions, p)}
-		if w.Idle || !slices.ContainsFunc(g.Positions, func(r Position) bool { return r.Position == p }) {
+		w := Worked{Position: p, Idle: leaving(p) && at.Contains(p)}
+		// An older cursor may be that of a delayed request, whose retry fetched
+		// more records of the range before the range was reassigned.
+		if w.Idle && read.Generation != g.Generation {
+			w.Idle = false
+			s.Unconfirmed = true
+		}
+		if w.Idle || !g.hasPosition(p) {
 			s.Worked = append(s.Worked, w)
 		}
 	}
@@ -52,6 +61,44 @@ func Stand(g *Group, read, worked Place, v frontier.View) Standing {
 	return s
 }
 
+// anyOverlaps reports whether a position that overlaps s matches.
+func (g *Group) anyOverlaps(s storage.Slice, match func(Position) bool) bool {
+	from, to := findOverlap(g.Positions, s)
+	return slices.ContainsFunc(g.Positions[from:to], match)
+}
+
+// NeedsNewCursor reports whether a poll from a cursor must return a new cursor
+// and no records. A member can only commit part of a page if the cursor before
+// that page names all of its ranges.
+func (s *Standing) NeedsNewCursor(read Place) bool {
+	releases := slices.ContainsFunc(s.Worked, func(w Worked) bool { return w.Idle }) // with its next poll
+	return releases || s.Unconfirmed || !s.ReadsWithin(read.Frontier)
+}
+
+// ReadsWithin reports whether f names every range that the member reads next.
+func (s *Standing) ReadsWithin(f frontier.Frontier) bool {
+	return !slices.ContainsFunc(s.Read.Positions, func(p frontier.Position) bool {
+		_, ok := f.FindOffset(p)
+		return !ok
+	})
+}
+
+// ListCommits returns the positions of done that the group has yet to record.
+// None is released, because the member may have fetched more.
+func ListCommits(g *Group, done Place, v frontier.View) []Worked {
+	var out []Worked
+	for _, p := range done.in(g, v).Positions {
+		if !g.hasPosition(p) {
+			out = append(out, Worked{Position: p})
+		}
+	}
+	return out
+}
+
+func (g *Group) hasPosition(p frontier.Position) bool {
+	return g.anyOverlaps(p.Slice, func(r Position) bool { return r.Position == p })
+}
+
 // Awaited reports whether others wait until a member has told what it has worked off: of a range that it is to give up, or of one that was merged with theirs.
 func Awaited(g *Group, m MemberID, v frontier.View) bool {
 	return slices.ContainsFunc(g.Positions, func(p Position) bool {
@@ -61,7 +108,9 @@ func Awaited(g *Group, m MemberID, v frontier.View) bool {
 		r, ok := v.Range(p.Range)
 		merged := ok && r.Closed && slices.ContainsFunc(r.Children, func(id storage.RangeID) bool {
 			child, ok := v.Range(id)
-			return ok && slices.ContainsFunc(g.Positions, func(o Position) bool { return o.Owner != m && child.Slice.Covers(o.Slice) })
+			return ok && g.anyOverlaps(child.Slice, func(o Position) bool {
+				return o.Owner != m && child.Slice.Covers(o.Slice)
+			})
 		})
 		return !p.Next.IsZero() || merged
 	})

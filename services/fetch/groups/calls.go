@@ -40,23 +40,19 @@ func (s *Service) Commit(ctx context.Context, req *v1.CommitRequest) (*v1.Commit
 	if err != nil {
 		return nil, err
 	}
-	done, err := s.workedOff(m, req.GetCursor(), req.GetDelivered())
+	done, err := s.parseCommit(ctx, m, req.GetCursor(), req)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.tell(ctx, m, group.Act, func() []group.Worked { return moved(m, done) }); err != nil {
+	if err := s.tell(ctx, m, group.Act, m.listCommits(done)); err != nil {
 		return nil, err
 	}
 	return &v1.CommitResponse{Assignment: assignment(m), AliveMs: int32(m.alive.Milliseconds())}, nil
 }
 
-// moved is what the record does not say yet of a place up to which records are worked off.
-func moved(m *member, done group.Place) (out []group.Worked) {
-	for _, w := range group.Stand(m.group, done, done, m.lineage()).Worked {
-		w.Idle = false
-		out = append(out, w)
-	}
-	return out
+// listCommits returns what to record for done, given the group as m has it then.
+func (m *member) listCommits(done group.Place) func() []group.Worked {
+	return func() []group.Worked { return group.ListCommits(m.group, done, m.lineage()) }
 }
 
 // Leave ends a member.
@@ -65,9 +61,9 @@ func (s *Service) Leave(ctx context.Context, req *v1.LeaveRequest) (*v1.LeaveRes
 	if err != nil {
 		return nil, err
 	}
-	done, err := s.workedOff(m, req.GetCursor(), req.GetDelivered())
+	done, err := s.parseCommit(ctx, m, req.GetCursor(), req)
 	if err == nil {
-		err = s.tell(ctx, m, group.Leave, func() []group.Worked { return moved(m, done) })
+		err = s.tell(ctx, m, group.Leave, m.listCommits(done))
 	}
 	if err != nil {
 		return nil, err

@@ -5,10 +5,12 @@
 package groups
 
 import (
+	"cmp"
 	"context"
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"hash/maphash"
 	"log/slog"
 	"slices"
 	"time"
@@ -50,9 +52,10 @@ type Deps struct {
 
 // Service implements malachiv1connect.GroupServiceHandler.
 type Service struct {
-	deps  Deps
-	beats beats
-	lags  lags
+	deps     Deps
+	beats    beats
+	lags     lags
+	progress progress
 }
 
 // New returns the service.
@@ -60,7 +63,7 @@ func New(deps Deps) *Service {
 	if deps.Now == nil {
 		deps.Now = time.Now
 	}
-	return &Service{deps: deps, lags: lags{wake: make(chan struct{}, 1)}}
+	return &Service{deps: deps, lags: lags{wake: make(chan struct{}, 1)}, progress: progress{seed: maphash.MakeSeed()}}
 }
 
 // member is one of a group, as a call has found it.
@@ -225,16 +228,31 @@ func (s *Service) place(m *member, cursor string) (group.Place, error) {
 	return group.Place{Member: m.id, Generation: generation, Frontier: f}, s.deps.Fetch.BadCursor(err)
 }
 
-// workedOff is the place up to which a member has worked its records off.
-func (s *Service) workedOff(m *member, cursor string, had []*v1.Delivered) (group.Place, error) {
+// partialPage is the part of a request that commits within a page.
+type partialPage interface {
+	GetCursor() string
+	GetDelivered() []*v1.Delivered
+	GetFetched() string
+}
+
+// parseCommit returns the position that a request commits: cursor, advanced by
+// the delivered offsets. The client computes those, so they are checked.
+func (s *Service) parseCommit(ctx context.Context, m *member, cursor string, req partialPage) (group.Place, error) {
 	p, err := s.place(m, cursor)
-	if err == nil && len(had) > 0 {
-		if cursor == "" {
-			return p, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "`delivered` without the cursor of the page before")
-		}
-		err = s.deps.Fetch.Delivered(m.topic, &p.Frontier, had)
+	if err != nil || len(req.GetDelivered()) == 0 {
+		return p, err
 	}
-	return p, err
+	if cursor == "" {
+		return p, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "`delivered` without the cursor of the page before")
+	}
+	fetched, err := s.place(m, cmp.Or(req.GetFetched(), req.GetCursor()))
+	if err != nil {
+		return p, err
+	}
+	if err := s.deps.Fetch.Delivered(m.topic, &p.Frontier, req.GetDelivered()); err != nil {
+		return p, err
+	}
+	return p, s.deps.Fetch.CheckOffsets(ctx, m.topic, p.Frontier, fetched.Frontier, whole(m.topic, m.group))
 }
 
 func assignment(m *member) *v1.Assignment {

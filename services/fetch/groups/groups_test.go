@@ -19,7 +19,7 @@ import (
 
 // cluster has the metadata of one topic without records, and changes groups in it as Raft does: a command may be applied twice before it is answered.
 type cluster struct {
-	t       *testing.T
+	t       testing.TB
 	machine *metadata.Machine
 	ids     byte
 	twice   bool
@@ -29,7 +29,7 @@ type cluster struct {
 
 var topic = storage.TopicUID{1}
 
-func newCluster(t *testing.T, ranges int) (*cluster, *Service) {
+func newCluster(t testing.TB, ranges int) (*cluster, *Service) {
 	c := &cluster{t: t, machine: metadata.New(storage.CurrentLevel), now: time.Now()}
 	c.apply(&metadata.InitVnode{Cluster: storage.ClusterID{1}, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}}})
 	c.apply(&metadata.CreateTopic{Nonce: metadata.Nonce{1}, UID: topic, Name: "orders", InitialRanges: ranges, Time: 1})
@@ -142,6 +142,7 @@ func TestGivenUpTwice(t *testing.T) {
 	a, b := &reader{c: c, s: s}, &reader{c: c, s: s}
 	a.poll()
 	b.poll()
+	a.poll() // learns of the rebalance
 	c.twice = true
 	if got := a.poll().GetAssignment(); len(got.GetRanges()) != 1 {
 		t.Errorf("after a range was given up: %v", got)
@@ -151,7 +152,8 @@ func TestGivenUpTwice(t *testing.T) {
 	}
 }
 
-// TestAskedForMeanwhile: another member joins while one tells that it lives. That one gives a range up with the same call: the next one may come ten seconds later.
+// TestAskedForMeanwhile: another member joins while one tells that it lives.
+// That call returns without waiting, and the next one releases the range.
 func TestAskedForMeanwhile(t *testing.T) {
 	c, s := newCluster(t, 2)
 	a, b := &reader{c: c, s: s}, &reader{c: c, s: s}
@@ -159,6 +161,7 @@ func TestAskedForMeanwhile(t *testing.T) {
 	a.poll()
 	c.now = c.now.Add(10 * time.Second) // a sign of life is due
 	c.before = func() { b.poll() }
+	a.poll()
 	if got := a.poll().GetAssignment(); len(got.GetRanges()) != 1 || got.GetRanges()[0].GetLeaving() {
 		t.Errorf("%v", got)
 	}

@@ -2,13 +2,11 @@ package groups
 
 import (
 	"context"
-	"slices"
 	"sync/atomic"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/storage/frontier"
 )
 
 const (
@@ -25,13 +23,8 @@ type Lag struct {
 	Records      uint64
 	// Oldest is for how long the first record is there that the group has not worked off.
 	Oldest time.Duration
-}
-
-// counted is how far a group was behind when it was looked at last.
-type counted struct {
-	at      []frontier.Position
-	records uint64
-	first   time.Time // of the records that it has not worked off; zero: there was none
+	// Expired counts the records that retention deleted before the group committed them.
+	Expired uint64
 }
 
 // lags are counted apart from who asks for them: that takes calls to other brokers.
@@ -57,7 +50,7 @@ func (s *Service) Lags() []Lag {
 
 // Count counts lags until ctx ends, while somebody looks at them.
 func (s *Service) Count(ctx context.Context) {
-	seen := map[metadata.GroupID]counted{}
+	seen := map[metadata.GroupID]*lagReport{}
 	due := time.NewTimer(countEvery)
 	defer due.Stop()
 	for {
@@ -79,7 +72,7 @@ func (s *Service) Count(ctx context.Context) {
 }
 
 // count looks at each group once. It reads a record only for a group that has moved, or has begun to be behind: it may lie in a bucket.
-func (s *Service) count(ctx context.Context, before map[metadata.GroupID]counted) map[metadata.GroupID]counted {
+func (s *Service) count(ctx context.Context, before map[metadata.GroupID]*lagReport) map[metadata.GroupID]*lagReport {
 	var all []controlplane.NamedGroup
 	for _, v := range s.deps.Records.Vnodes() {
 		if s.deps.Records.Leader(v) {
@@ -89,29 +82,19 @@ func (s *Service) count(ctx context.Context, before map[metadata.GroupID]counted
 			})
 		}
 	}
-	seen, out := make(map[metadata.GroupID]counted, len(all)), make([]Lag, 0, len(all))
+	seen, out := make(map[metadata.GroupID]*lagReport, len(all)), make([]Lag, 0, len(all))
 	for _, g := range all {
-		id, f := metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}, whole(g.Topic, g.Group)
-		c := counted{at: f.Positions}
-		var known bool
-		if _, c.records, known = s.lag(ctx, g.Topic, f); !known {
+		id := metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}
+		lag := s.measureLag(ctx, g.Topic, whole(g.Topic, g.Group))
+		if lag.total.Incomplete {
 			continue
 		}
-		lag := Lag{Topic: g.Topic.Name, Group: g.Name, Records: c.records}
-		if c.records > 0 {
-			if old := before[id]; !old.first.IsZero() && slices.Equal(old.at, c.at) {
-				c.first = old.first
-			} else {
-				var err error
-				if c.first, err = s.first(ctx, g.Topic, f); err != nil {
-					continue
-				}
-			}
-			if !c.first.IsZero() {
-				lag.Oldest = max(0, s.deps.Now().Sub(c.first))
-			}
+		age, err := s.measureAge(ctx, g.Topic, lag, before[id])
+		if err != nil {
+			continue
 		}
-		seen[id], out = c, append(out, lag)
+		seen[id] = &lagReport{at: lag.at, total: lag.total, oldest: lag.oldest}
+		out = append(out, Lag{g.Topic.Name, g.Name, lag.total.Records, age, lag.total.Expired})
 	}
 	if ctx.Err() == nil {
 		s.lags.now.Store(&out)

@@ -83,14 +83,14 @@ func TestLagsAreCounted(t *testing.T) {
 				t.Errorf("%+v, want %+v", got, want)
 			}
 		}
-		look(Lag{"orders", "bills", 0, 0})
+		look(Lag{"orders", "bills", 0, 0, 0})
 		w.add(time.Now())
 		w.add(time.Now())
 		<-time.After(countEvery + time.Millisecond)
-		look(Lag{"orders", "bills", 2, countEvery})
+		look(Lag{"orders", "bills", 2, countEvery, 0})
 		reads := w.looks()
 		<-time.After(countEvery)
-		look(Lag{"orders", "bills", 2, 2 * countEvery})
+		look(Lag{"orders", "bills", 2, 2 * countEvery, 0})
 		if now := w.looks(); now != reads || reads == 0 {
 			t.Errorf("read %d times, and %d before", now, reads)
 		}

@@ -30,37 +30,6 @@ func whole(t *metadata.Topic, g *group.Group) frontier.Frontier {
 	return f
 }
 
-// silentAfter is how long a broker may take to fail; then it counts as one that does not answer.
-const silentAfter = 500 * time.Millisecond
-
-// lag is how many records of each range lie behind a place: those of the ranges in it, and of all that came after. Unless known, some range does not answer.
-func (s *Service) lag(ctx context.Context, t *metadata.Topic, f frontier.Frontier) (of map[storage.RangeID]uint64, total uint64, known bool) {
-	of, known = map[storage.RangeID]uint64{}, true
-	silent := map[storage.BrokerID]bool{} // each is waited for once, and not for each of its ranges
-	for _, r := range t.Ranges() {
-		from := f.Bound(frontier.Position{Range: r.ID, Slice: r.Slice}, metadata.Lineage{Topic: t})
-		if from > storage.MaxOffset { // the group has read all of it
-			of[r.ID] = 0
-			continue
-		}
-		if r.Open != nil && silent[r.Open.Primary()] {
-			known = false
-			continue
-		}
-		began := time.Now()
-		n, err := s.deps.Fetch.Behind(ctx, r, from)
-		if err != nil {
-			if known = false; r.Open != nil {
-				silent[r.Open.Primary()] = time.Since(began) >= silentAfter
-			}
-			continue
-		}
-		of[r.ID] = n
-		total += n
-	}
-	return of, total, known
-}
-
 // DescribeGroup tells members, positions and how far they are behind.
 func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupRequest) (*v1.DescribeGroupResponse, error) {
 	t, g, err := s.deps.Records.Group(ctx, req.GetTopic(), req.GetGroup())
@@ -75,17 +44,20 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 	if out.Cursor, err = f.Token(); err != nil {
 		return nil, err
 	}
-	of, total, known := s.lag(ctx, t, f)
-	if known {
-		out.Lag = &total
-		out.LagMs = s.behind(ctx, t, f, total)
+	lag := s.measureLag(ctx, t, f)
+	out.Lag = encodeLag(lag.total)
+	out.Expired = lag.total.Expired
+	if !lag.total.Incomplete {
+		if age, err := s.measureAge(ctx, t, lag, nil); err == nil {
+			out.LagMs = new(age.Milliseconds())
+		}
 	}
+	stalls := s.measureStalls(g, lag)
 	has := map[group.MemberID]int32{}
 	for _, p := range g.Positions {
 		info := &v1.GroupPositionInfo{Range: p.Range.String(), Slice: keySlice(p.Slice), Offset: uint64(p.Offset), Member: p.Owner.String(), NextMember: p.Next.String()}
-		if n, ok := of[p.Range]; ok {
-			info.Lag = &n
-		}
+		info.Lag = encodeLag(lag.ranges[p.Range])
+		info.Expired = lag.ranges[p.Range].Expired
 		if to := p.Next; !to.IsZero() {
 			has[to]++
 		} else {
@@ -94,42 +66,12 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 		out.Positions = append(out.Positions, info)
 	}
 	for _, m := range g.Members {
-		out.Members = append(out.Members, &v1.GroupMemberInfo{Member: m.ID.String(), Name: m.Name, SessionMs: int32(m.SessionMS), Ranges: has[m.ID]})
+		out.Members = append(out.Members, &v1.GroupMemberInfo{
+			Member: m.ID.String(), Name: m.Name, SessionMs: int32(m.SessionMS), Ranges: has[m.ID],
+			StalledMs: stalls[m.ID].Milliseconds(),
+		})
 	}
 	return out, nil
-}
-
-// behind is for how long the first record is there that the group has not worked off, in milliseconds; nil: that can't be told.
-func (s *Service) behind(ctx context.Context, t *metadata.Topic, f frontier.Frontier, lag uint64) *int64 {
-	ms := int64(0)
-	if lag == 0 {
-		return &ms
-	}
-	first, err := s.first(ctx, t, f)
-	if err == nil && first.IsZero() { // no part finds a record alone: what comes next was merged from several
-		first, err = s.deps.Fetch.Next(ctx, t, f)
-	}
-	if err != nil {
-		return nil
-	}
-	if !first.IsZero() {
-		ms = max(0, s.deps.Now().Sub(first).Milliseconds())
-	}
-	return &ms
-}
-
-// first is when the oldest of the records was taken that come next in the parts of a place; zero: there is none.
-func (s *Service) first(ctx context.Context, t *metadata.Topic, f frontier.Frontier) (oldest time.Time, err error) {
-	for _, p := range f.Positions {
-		at, err := s.deps.Fetch.Next(ctx, t, frontier.Frontier{Topic: t.UID, Positions: []frontier.Position{p}})
-		if err != nil {
-			return time.Time{}, err
-		}
-		if oldest.IsZero() || !at.IsZero() && at.Before(oldest) {
-			oldest = at
-		}
-	}
-	return oldest, nil
 }
 
 // ListGroups lists the groups of a topic.
@@ -157,6 +99,12 @@ func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v
 	if req.GetStart() == nil && req.GetCursor() == "" {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "no place to reset the group to: send `start` or `cursor`")
 	}
+	// Place accepts a cursor on cached metadata. This read brings the cache up to date.
+	if metadata.ValidTopicName(req.GetTopic()) == nil {
+		if _, _, err := s.deps.Records.Group(ctx, req.GetTopic(), req.GetGroup()); err != nil {
+			return nil, err
+		}
+	}
 	t, f, err := s.deps.Fetch.Place(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
 	if err != nil {
 		return nil, err
@@ -165,9 +113,13 @@ func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v
 	if out.Cursor, err = f.Token(); err != nil {
 		return nil, err
 	}
-	if _, total, known := s.lag(ctx, t, f); known {
-		out.Lag = &total
+	// An unavailable range must not keep an operator from resetting a group.
+	if err := s.deps.Fetch.CheckOffsets(ctx, t, f); errors.Is(err, storage.ErrBeyondEnd) {
+		return nil, err
 	}
+	lag := s.measureLag(ctx, t, f)
+	out.Lag = encodeLag(lag.total)
+	out.Expired = lag.total.Expired
 	if req.GetDryRun() {
 		return out, nil
 	}

@@ -2,7 +2,6 @@ package groups
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -28,6 +27,20 @@ func (s *Service) Poll(ctx context.Context, req *v1.PollRequest) (*v1.PollRespon
 	if err := s.deps.Fetch.Checked(ctx, page); err != nil { // before anybody has joined
 		return nil, err
 	}
+	if req.GetMember() == "" && req.GetEnd() != "" {
+		if _, _, err := s.deps.Fetch.Place(ctx, req.GetTopic(), req.GetEnd(), nil); err != nil {
+			return nil, err
+		}
+	}
+	out, err := s.servePoll(ctx, req, page)
+	if err != nil {
+		return nil, err
+	}
+	out.EndApplied = req.GetEnd() != ""
+	return out, nil
+}
+
+func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.FetchRequest) (*v1.PollResponse, error) {
 	if req.GetMember() == "" {
 		if req.GetCursor() != "" || req.GetWorked() != "" || len(req.GetDelivered()) > 0 {
 			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "a cursor without its member: send the member of the same answer, or neither, to join")
@@ -48,41 +61,26 @@ func (s *Service) Poll(ctx context.Context, req *v1.PollRequest) (*v1.PollRespon
 	}
 	worked := read
 	if req.GetWorked() != "" || len(req.GetDelivered()) > 0 {
-		if worked, err = s.workedOff(m, req.GetWorked(), req.GetDelivered()); err != nil {
+		if worked, err = s.parseCommit(ctx, m, req.GetWorked(), req); err != nil {
 			return nil, err
 		}
 	}
-	stand, err := s.acted(ctx, m, read, worked)
+	var end *frontier.Frontier
+	if req.GetEnd() != "" {
+		end = new(frontier.Frontier)
+		if *end, err = s.deps.Fetch.ParseCursor(m.topic, req.GetEnd()); err != nil {
+			return nil, err
+		}
+	}
+	err = s.tell(ctx, m, group.Act, func() []group.Worked { return group.Stand(m.group, read, worked, m.lineage()).Worked })
 	if err != nil {
 		return nil, err
 	}
-	if !named(read.Positions, stand.Read.Positions) {
+	stand := group.Stand(m.group, read, worked, m.lineage())
+	if stand.NeedsNewCursor(read) {
 		return s.turn(m, &stand)
 	}
-	return s.read(ctx, m, &stand, page)
-}
-
-// acted tells what a member has worked off and gives up what others wait for, and returns where it stands then.
-func (s *Service) acted(ctx context.Context, m *member, read, worked group.Place) (group.Standing, error) {
-	stand := func() group.Standing { return group.Stand(m.group, read, worked, m.lineage()) }
-	for tries := 1; ; tries++ {
-		err := s.tell(ctx, m, group.Act, func() []group.Worked { return stand().Worked })
-		now := stand()
-		// Who has begun to wait for a range while that was told would have to wait for the next call, too.
-		if err != nil || tries == 3 || !slices.ContainsFunc(now.Worked, func(w group.Worked) bool { return w.Idle }) {
-			return now, err
-		}
-	}
-}
-
-// named reports whether a cursor names all ranges that are read next. Only then can its reader say where it stands within the page.
-func named(cursor, next []frontier.Position) bool {
-	for _, p := range next {
-		if !slices.ContainsFunc(cursor, func(c frontier.Position) bool { return c.Range == p.Range && c.Slice == p.Slice }) {
-			return false
-		}
-	}
-	return true
+	return s.read(ctx, m, &stand, page, end)
 }
 
 // turn is an empty page whose cursor names what the member reads from here on.
@@ -105,7 +103,9 @@ func answer(m *member, page *v1.FetchResponse) *v1.PollResponse {
 }
 
 // read returns the next page. It ends early when the member's part of the group changes.
-func (s *Service) read(ctx context.Context, m *member, stand *group.Standing, page *v1.FetchRequest) (*v1.PollResponse, error) {
+func (s *Service) read(
+	ctx context.Context, m *member, stand *group.Standing, page *v1.FetchRequest, end *frontier.Frontier,
+) (*v1.PollResponse, error) {
 	page.WaitMs = min(page.GetWaitMs(), int32(m.info.SessionMS/3)) // it must show itself within its session
 	if len(stand.Held) > 0 {                                       // others wait for a range, which the next call may give up
 		page.WaitMs = min(page.GetWaitMs(), heldWait)
@@ -114,6 +114,7 @@ func (s *Service) read(ctx context.Context, m *member, stand *group.Standing, pa
 	wake, done := s.deps.Records.GroupChanged(id)
 	defer done()
 	part := fetch.Part{
+		End:    end,
 		Wake:   wake,
 		Over:   func() bool { return !group.SamePart(m.group, s.deps.Records.CachedGroup(id), m.id) },
 		Cursor: func(f frontier.Frontier) (string, error) { return token(m, stand, f) },
@@ -127,5 +128,12 @@ func (s *Service) read(ctx context.Context, m *member, stand *group.Standing, pa
 	if err != nil {
 		return nil, err
 	}
-	return answer(m, out), nil
+	committed := whole(m.topic, m.group)
+	// A member without ranges may yet inherit those of a member that has died.
+	if out.GetAtTail() && len(stand.Read.Positions)+len(stand.Held) == 0 {
+		*out.AtTail = s.deps.Fetch.IsAtEnd(ctx, m.topic, committed, end)
+	}
+	resp := answer(m, out)
+	resp.SplitPending = len(m.group.Members) > 1 && !stand.ReadsWithin(committed)
+	return resp, nil
 }

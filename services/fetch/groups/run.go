@@ -23,8 +23,12 @@ func (s *Service) Run(ctx context.Context) {
 	began := time.Now()
 	tick := time.NewTicker(lookEvery)
 	defer tick.Stop()
+	sample := time.NewTicker(sampleEvery)
+	defer sample.Stop()
 	for {
 		select {
+		case <-sample.C:
+			s.sampleProgress()
 		case <-tick.C:
 		case <-ctx.Done():
 			return

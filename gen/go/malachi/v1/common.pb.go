@@ -507,7 +507,10 @@ type Record struct {
 	Value   *Payload  `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	Headers []*Header `protobuf:"bytes,3,rep,name=headers,proto3" json:"headers,omitempty"`
 	// Set by the producer; the time of arrival if the producer sent none. Kept to the nanosecond.
-	Time          *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=time,proto3" json:"time,omitempty"`
+	Time *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=time,proto3" json:"time,omitempty"`
+	// The topic that the record was read from, set by `malachi consume -o json` when it reads several topics.
+	// Produce ignores it: records always go to the topic of the request.
+	Topic         string `protobuf:"bytes,5,opt,name=topic,proto3" json:"topic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -568,6 +571,13 @@ func (x *Record) GetTime() *timestamppb.Timestamp {
 		return x.Time
 	}
 	return nil
+}
+
+func (x *Record) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
 }
 
 // Why a call failed. Attached as a detail to every Connect error. The catalogue of reasons is this enum and nothing else.
@@ -774,12 +784,13 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x04form\"E\n" +
 	"\x06Header\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12)\n" +
-	"\x05value\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\x05value\"\xb8\x01\n" +
+	"\x05value\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\x05value\"\xce\x01\n" +
 	"\x06Record\x12%\n" +
 	"\x03key\x18\x01 \x01(\v2\x13.malachi.v1.PayloadR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\x05value\x12,\n" +
 	"\aheaders\x18\x03 \x03(\v2\x12.malachi.v1.HeaderR\aheaders\x12.\n" +
-	"\x04time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\"\x9e\x02\n" +
+	"\x04time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x12\x14\n" +
+	"\x05topic\x18\x05 \x01(\tR\x05topic\"\x9e\x02\n" +
 	"\vErrorDetail\x12*\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x12.malachi.v1.ReasonR\x06reason\x12A\n" +
 	"\bmetadata\x18\x02 \x03(\v2%.malachi.v1.ErrorDetail.MetadataEntryR\bmetadata\x12:\n" +

@@ -45,8 +45,13 @@ type PollRequest struct {
 	WaitMs     int32    `protobuf:"varint,12,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	Encoding   Encoding `protobuf:"varint,13,opt,name=encoding,proto3,enum=malachi.v1.Encoding" json:"encoding,omitempty"`
 	FailOnGap  bool     `protobuf:"varint,14,opt,name=fail_on_gap,json=failOnGap,proto3" json:"fail_on_gap,omitempty"`
-	// If the page is empty, find out whether the member has read all of its ranges.
-	WantAtTail    bool `protobuf:"varint,15,opt,name=want_at_tail,json=wantAtTail,proto3" json:"want_at_tail,omitempty"`
+	// If the page is empty, find out whether the member has read all of its ranges. A member without ranges is at
+	// the tail only when the whole group has committed that far.
+	WantAtTail bool `protobuf:"varint,15,opt,name=want_at_tail,json=wantAtTail,proto3" json:"want_at_tail,omitempty"`
+	// A cursor of the topic at which reading stops, as in FetchRequest.
+	End string `protobuf:"bytes,16,opt,name=end,proto3" json:"end,omitempty"`
+	// The cursor of the page that `delivered` refers to, as in CommitRequest.
+	Fetched       string `protobuf:"bytes,17,opt,name=fetched,proto3" json:"fetched,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -186,6 +191,20 @@ func (x *PollRequest) GetWantAtTail() bool {
 	return false
 }
 
+func (x *PollRequest) GetEnd() string {
+	if x != nil {
+		return x.End
+	}
+	return ""
+}
+
+func (x *PollRequest) GetFetched() string {
+	if x != nil {
+		return x.Fetched
+	}
+	return ""
+}
+
 type PollResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// For the next calls.
@@ -194,7 +213,11 @@ type PollResponse struct {
 	Page       *FetchResponse `protobuf:"bytes,2,opt,name=page,proto3" json:"page,omitempty"`
 	Assignment *Assignment    `protobuf:"bytes,3,opt,name=assignment,proto3" json:"assignment,omitempty"`
 	// Records may be worked on until so long after this call was sent. Behind that, without another answer, they may be somebody else's.
-	AliveMs       int32 `protobuf:"varint,4,opt,name=alive_ms,json=aliveMs,proto3" json:"alive_ms,omitempty"`
+	AliveMs int32 `protobuf:"varint,4,opt,name=alive_ms,json=aliveMs,proto3" json:"alive_ms,omitempty"`
+	// The broker applied the request's `end`. Older brokers ignore that field.
+	EndApplied bool `protobuf:"varint,5,opt,name=end_applied,json=endApplied,proto3" json:"end_applied,omitempty"`
+	// The member has read past a split or merge. The group can assign the new ranges after its next commit.
+	SplitPending  bool `protobuf:"varint,6,opt,name=split_pending,json=splitPending,proto3" json:"split_pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -255,6 +278,20 @@ func (x *PollResponse) GetAliveMs() int32 {
 		return x.AliveMs
 	}
 	return 0
+}
+
+func (x *PollResponse) GetEndApplied() bool {
+	if x != nil {
+		return x.EndApplied
+	}
+	return false
+}
+
+func (x *PollResponse) GetSplitPending() bool {
+	if x != nil {
+		return x.SplitPending
+	}
+	return false
 }
 
 // What a member has of its group's topic.
@@ -676,7 +713,11 @@ type CommitRequest struct {
 	Member string                 `protobuf:"bytes,3,opt,name=member,proto3" json:"member,omitempty"`
 	Cursor string                 `protobuf:"bytes,4,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// What of the page behind the cursor is worked off, too.
-	Delivered     []*Delivered `protobuf:"bytes,5,rep,name=delivered,proto3" json:"delivered,omitempty"`
+	// An offset beyond the end of its range fails with BEYOND_END.
+	Delivered []*Delivered `protobuf:"bytes,5,rep,name=delivered,proto3" json:"delivered,omitempty"`
+	// Optional: the cursor returned with the page that `delivered` refers to. With it, the broker can check the
+	// offsets without asking each range's primary.
+	Fetched       string `protobuf:"bytes,6,opt,name=fetched,proto3" json:"fetched,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -746,6 +787,13 @@ func (x *CommitRequest) GetDelivered() []*Delivered {
 	return nil
 }
 
+func (x *CommitRequest) GetFetched() string {
+	if x != nil {
+		return x.Fetched
+	}
+	return ""
+}
+
 type CommitResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Assignment    *Assignment            `protobuf:"bytes,1,opt,name=assignment,proto3" json:"assignment,omitempty"`
@@ -804,8 +852,10 @@ type LeaveRequest struct {
 	Group  string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	Member string                 `protobuf:"bytes,3,opt,name=member,proto3" json:"member,omitempty"`
 	// Up to where records are worked off. Empty: as was said last.
-	Cursor        string       `protobuf:"bytes,4,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	Delivered     []*Delivered `protobuf:"bytes,5,rep,name=delivered,proto3" json:"delivered,omitempty"`
+	Cursor    string       `protobuf:"bytes,4,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	Delivered []*Delivered `protobuf:"bytes,5,rep,name=delivered,proto3" json:"delivered,omitempty"`
+	// The cursor of the page that `delivered` refers to, as in CommitRequest.
+	Fetched       string `protobuf:"bytes,6,opt,name=fetched,proto3" json:"fetched,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -873,6 +923,13 @@ func (x *LeaveRequest) GetDelivered() []*Delivered {
 		return x.Delivered
 	}
 	return nil
+}
+
+func (x *LeaveRequest) GetFetched() string {
+	if x != nil {
+		return x.Fetched
+	}
+	return ""
 }
 
 type LeaveResponse struct {
@@ -1351,7 +1408,10 @@ type DescribeGroupResponse struct {
 	// For how long the oldest of them is there.
 	LagMs *int64 `protobuf:"varint,9,opt,name=lag_ms,json=lagMs,proto3,oneof" json:"lag_ms,omitempty"`
 	// Where the group is, as a cursor of the topic.
-	Cursor        string `protobuf:"bytes,10,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	Cursor string `protobuf:"bytes,10,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// Records that retention deleted before the group committed them, counted in offsets. They are not part of `lag`.
+	// The count returns to 0 when the group commits past the gap.
+	Expired       uint64 `protobuf:"varint,11,opt,name=expired,proto3" json:"expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1456,13 +1516,23 @@ func (x *DescribeGroupResponse) GetCursor() string {
 	return ""
 }
 
+func (x *DescribeGroupResponse) GetExpired() uint64 {
+	if x != nil {
+		return x.Expired
+	}
+	return 0
+}
+
 type GroupMemberInfo struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Member    string                 `protobuf:"bytes,1,opt,name=member,proto3" json:"member,omitempty"`
 	Name      string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	SessionMs int32                  `protobuf:"varint,3,opt,name=session_ms,json=sessionMs,proto3" json:"session_ms,omitempty"`
 	// That it reads or is to read.
-	Ranges        int32 `protobuf:"varint,4,opt,name=ranges,proto3" json:"ranges,omitempty"`
+	Ranges int32 `protobuf:"varint,4,opt,name=ranges,proto3" json:"ranges,omitempty"`
+	// How long the member has committed nothing while records were waiting in its ranges. This is a lower bound:
+	// the responding broker counts from its own start at the earliest.
+	StalledMs     int64 `protobuf:"varint,5,opt,name=stalled_ms,json=stalledMs,proto3" json:"stalled_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1525,6 +1595,13 @@ func (x *GroupMemberInfo) GetRanges() int32 {
 	return 0
 }
 
+func (x *GroupMemberInfo) GetStalledMs() int64 {
+	if x != nil {
+		return x.StalledMs
+	}
+	return 0
+}
+
 type GroupPositionInfo struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Range  string                 `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
@@ -1535,7 +1612,9 @@ type GroupPositionInfo struct {
 	// Who gets it next; empty: nobody.
 	NextMember string `protobuf:"bytes,5,opt,name=next_member,json=nextMember,proto3" json:"next_member,omitempty"`
 	// Records of this range that are not worked off. Unset: it does not answer.
-	Lag           *uint64 `protobuf:"varint,6,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
+	Lag *uint64 `protobuf:"varint,6,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
+	// Records of this range that retention deleted before the group committed them.
+	Expired       uint64 `protobuf:"varint,7,opt,name=expired,proto3" json:"expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1608,6 +1687,13 @@ func (x *GroupPositionInfo) GetNextMember() string {
 func (x *GroupPositionInfo) GetLag() uint64 {
 	if x != nil && x.Lag != nil {
 		return *x.Lag
+	}
+	return 0
+}
+
+func (x *GroupPositionInfo) GetExpired() uint64 {
+	if x != nil {
+		return x.Expired
 	}
 	return 0
 }
@@ -1734,7 +1820,9 @@ type ResetGroupResponse struct {
 	// Where the group is, as a cursor of the topic.
 	Cursor string `protobuf:"bytes,1,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// Records behind that place; unset: some range does not answer.
-	Lag           *uint64 `protobuf:"varint,2,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
+	Lag *uint64 `protobuf:"varint,2,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
+	// Records after the new position that retention has already deleted.
+	Expired       uint64 `protobuf:"varint,3,opt,name=expired,proto3" json:"expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1779,6 +1867,13 @@ func (x *ResetGroupResponse) GetCursor() string {
 func (x *ResetGroupResponse) GetLag() uint64 {
 	if x != nil && x.Lag != nil {
 		return *x.Lag
+	}
+	return 0
+}
+
+func (x *ResetGroupResponse) GetExpired() uint64 {
+	if x != nil {
+		return x.Expired
 	}
 	return 0
 }
@@ -1885,7 +1980,7 @@ var File_malachi_v1_group_proto protoreflect.FileDescriptor
 const file_malachi_v1_group_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/group.proto\x12\n" +
-	"malachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x16malachi/v1/fetch.proto\x1a\x18malachi/v1/produce.proto\"\xe5\x03\n" +
+	"malachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x16malachi/v1/fetch.proto\x1a\x18malachi/v1/produce.proto\"\x91\x04\n" +
 	"\vPollRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
@@ -1905,14 +2000,19 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\bencoding\x18\r \x01(\x0e2\x14.malachi.v1.EncodingR\bencoding\x12\x1e\n" +
 	"\vfail_on_gap\x18\x0e \x01(\bR\tfailOnGap\x12 \n" +
 	"\fwant_at_tail\x18\x0f \x01(\bR\n" +
-	"wantAtTail\"\xa8\x01\n" +
+	"wantAtTail\x12\x10\n" +
+	"\x03end\x18\x10 \x01(\tR\x03end\x12\x18\n" +
+	"\afetched\x18\x11 \x01(\tR\afetched\"\xee\x01\n" +
 	"\fPollResponse\x12\x16\n" +
 	"\x06member\x18\x01 \x01(\tR\x06member\x12-\n" +
 	"\x04page\x18\x02 \x01(\v2\x19.malachi.v1.FetchResponseR\x04page\x126\n" +
 	"\n" +
 	"assignment\x18\x03 \x01(\v2\x16.malachi.v1.AssignmentR\n" +
 	"assignment\x12\x19\n" +
-	"\balive_ms\x18\x04 \x01(\x05R\aaliveMs\"\xd0\x01\n" +
+	"\balive_ms\x18\x04 \x01(\x05R\aaliveMs\x12\x1f\n" +
+	"\vend_applied\x18\x05 \x01(\bR\n" +
+	"endApplied\x12#\n" +
+	"\rsplit_pending\x18\x06 \x01(\bR\fsplitPending\"\xd0\x01\n" +
 	"\n" +
 	"Assignment\x12\x1e\n" +
 	"\n" +
@@ -1949,24 +2049,26 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\n" +
 	"assignment\x18\x01 \x01(\v2\x16.malachi.v1.AssignmentR\n" +
 	"assignment\x12\x19\n" +
-	"\balive_ms\x18\x02 \x01(\x05R\aaliveMs\"\xa0\x01\n" +
+	"\balive_ms\x18\x02 \x01(\x05R\aaliveMs\"\xba\x01\n" +
 	"\rCommitRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
 	"\x06member\x18\x03 \x01(\tR\x06member\x12\x16\n" +
 	"\x06cursor\x18\x04 \x01(\tR\x06cursor\x123\n" +
-	"\tdelivered\x18\x05 \x03(\v2\x15.malachi.v1.DeliveredR\tdelivered\"c\n" +
+	"\tdelivered\x18\x05 \x03(\v2\x15.malachi.v1.DeliveredR\tdelivered\x12\x18\n" +
+	"\afetched\x18\x06 \x01(\tR\afetched\"c\n" +
 	"\x0eCommitResponse\x126\n" +
 	"\n" +
 	"assignment\x18\x01 \x01(\v2\x16.malachi.v1.AssignmentR\n" +
 	"assignment\x12\x19\n" +
-	"\balive_ms\x18\x02 \x01(\x05R\aaliveMs\"\x9f\x01\n" +
+	"\balive_ms\x18\x02 \x01(\x05R\aaliveMs\"\xb9\x01\n" +
 	"\fLeaveRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
 	"\x06member\x18\x03 \x01(\tR\x06member\x12\x16\n" +
 	"\x06cursor\x18\x04 \x01(\tR\x06cursor\x123\n" +
-	"\tdelivered\x18\x05 \x03(\v2\x15.malachi.v1.DeliveredR\tdelivered\"\x0f\n" +
+	"\tdelivered\x18\x05 \x03(\v2\x15.malachi.v1.DeliveredR\tdelivered\x12\x18\n" +
+	"\afetched\x18\x06 \x01(\tR\afetched\"\x0f\n" +
 	"\rLeaveResponse\"Z\n" +
 	"\x14GetAssignmentRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
@@ -1997,7 +2099,7 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"commitTime\"B\n" +
 	"\x14DescribeGroupRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
-	"\x05group\x18\x02 \x01(\tR\x05group\"\x8c\x03\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\"\xa6\x03\n" +
 	"\x15DescribeGroupResponse\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1e\n" +
@@ -2012,15 +2114,18 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\x03lag\x18\b \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x1a\n" +
 	"\x06lag_ms\x18\t \x01(\x03H\x01R\x05lagMs\x88\x01\x01\x12\x16\n" +
 	"\x06cursor\x18\n" +
-	" \x01(\tR\x06cursorB\x06\n" +
+	" \x01(\tR\x06cursor\x12\x18\n" +
+	"\aexpired\x18\v \x01(\x04R\aexpiredB\x06\n" +
 	"\x04_lagB\t\n" +
-	"\a_lag_ms\"t\n" +
+	"\a_lag_ms\"\x93\x01\n" +
 	"\x0fGroupMemberInfo\x12\x16\n" +
 	"\x06member\x18\x01 \x01(\tR\x06member\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
 	"session_ms\x18\x03 \x01(\x05R\tsessionMs\x12\x16\n" +
-	"\x06ranges\x18\x04 \x01(\x05R\x06ranges\"\xc5\x01\n" +
+	"\x06ranges\x18\x04 \x01(\x05R\x06ranges\x12\x1d\n" +
+	"\n" +
+	"stalled_ms\x18\x05 \x01(\x03R\tstalledMs\"\xdf\x01\n" +
 	"\x11GroupPositionInfo\x12\x14\n" +
 	"\x05range\x18\x01 \x01(\tR\x05range\x12*\n" +
 	"\x05slice\x18\x02 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n" +
@@ -2028,7 +2133,8 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\x06member\x18\x04 \x01(\tR\x06member\x12\x1f\n" +
 	"\vnext_member\x18\x05 \x01(\tR\n" +
 	"nextMember\x12\x15\n" +
-	"\x03lag\x18\x06 \x01(\x04H\x00R\x03lag\x88\x01\x01B\x06\n" +
+	"\x03lag\x18\x06 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x18\n" +
+	"\aexpired\x18\a \x01(\x04R\aexpiredB\x06\n" +
 	"\x04_lag\"\xc1\x01\n" +
 	"\x11ResetGroupRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
@@ -2037,10 +2143,11 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\x06cursor\x18\x04 \x01(\tH\x00R\x06cursor\x12\x14\n" +
 	"\x05force\x18\x05 \x01(\bR\x05force\x12\x17\n" +
 	"\adry_run\x18\x06 \x01(\bR\x06dryRunB\x04\n" +
-	"\x02to\"K\n" +
+	"\x02to\"e\n" +
 	"\x12ResetGroupResponse\x12\x16\n" +
 	"\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x15\n" +
-	"\x03lag\x18\x02 \x01(\x04H\x00R\x03lag\x88\x01\x01B\x06\n" +
+	"\x03lag\x18\x02 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x18\n" +
+	"\aexpired\x18\x03 \x01(\x04R\aexpiredB\x06\n" +
 	"\x04_lag\"V\n" +
 	"\x12DeleteGroupRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +

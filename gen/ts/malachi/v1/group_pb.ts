@@ -18,7 +18,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/group.proto.
  */
 export const file_malachi_v1_group: GenFile = /*@__PURE__*/
-  fileDesc("ChZtYWxhY2hpL3YxL2dyb3VwLnByb3RvEgptYWxhY2hpLnYxIt0CCgtQb2xsUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIOCgZtZW1iZXIYAyABKAkSDgoGY3Vyc29yGAQgASgJEg4KBndvcmtlZBgFIAEoCRIoCglkZWxpdmVyZWQYBiADKAsyFS5tYWxhY2hpLnYxLkRlbGl2ZXJlZBIoCgVzdGFydBgHIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhIMCgRuYW1lGAggASgJEhIKCnNlc3Npb25fbXMYCSABKAUSEwoLbWF4X3JlY29yZHMYCiABKAUSEQoJbWF4X2J5dGVzGAsgASgFEg8KB3dhaXRfbXMYDCABKAUSJgoIZW5jb2RpbmcYDSABKA4yFC5tYWxhY2hpLnYxLkVuY29kaW5nEhMKC2ZhaWxfb25fZ2FwGA4gASgIEhQKDHdhbnRfYXRfdGFpbBgPIAEoCCKFAQoMUG9sbFJlc3BvbnNlEg4KBm1lbWJlchgBIAEoCRInCgRwYWdlGAIgASgLMhkubWFsYWNoaS52MS5GZXRjaFJlc3BvbnNlEioKCmFzc2lnbm1lbnQYAyABKAsyFi5tYWxhY2hpLnYxLkFzc2lnbm1lbnQSEAoIYWxpdmVfbXMYBCABKAUilAEKCkFzc2lnbm1lbnQSEgoKZ2VuZXJhdGlvbhgBIAEoBBIPCgd2ZXJzaW9uGAIgASgEEikKBnJhbmdlcxgDIAMoCzIZLm1hbGFjaGkudjEuQXNzaWduZWRSYW5nZRIPCgdtZW1iZXJzGAQgASgFEg4KBmNvbWluZxgFIAEoBRIVCg1jb21taXRfd2FudGVkGAYgASgIIlQKDUFzc2lnbmVkUmFuZ2USDQoFcmFuZ2UYASABKAkSIwoFc2xpY2UYAiABKAsyFC5tYWxhY2hpLnYxLktleVNsaWNlEg8KB2xlYXZpbmcYAyABKAgidwoLSm9pblJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSKAoFc3RhcnQYAyABKAsyGS5tYWxhY2hpLnYxLlN0YXJ0UG9zaXRpb24SDAoEbmFtZRgEIAEoCRISCgpzZXNzaW9uX21zGAUgASgFImwKDEpvaW5SZXNwb25zZRIOCgZtZW1iZXIYASABKAkSDgoGY3Vyc29yGAIgASgJEioKCmFzc2lnbm1lbnQYAyABKAsyFi5tYWxhY2hpLnYxLkFzc2lnbm1lbnQSEAoIYWxpdmVfbXMYBCABKAUiQAoQSGVhcnRiZWF0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIOCgZtZW1iZXIYAyABKAkiUQoRSGVhcnRiZWF0UmVzcG9uc2USKgoKYXNzaWdubWVudBgBIAEoCzIWLm1hbGFjaGkudjEuQXNzaWdubWVudBIQCghhbGl2ZV9tcxgCIAEoBSJ3Cg1Db21taXRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEg4KBm1lbWJlchgDIAEoCRIOCgZjdXJzb3IYBCABKAkSKAoJZGVsaXZlcmVkGAUgAygLMhUubWFsYWNoaS52MS5EZWxpdmVyZWQiTgoOQ29tbWl0UmVzcG9uc2USKgoKYXNzaWdubWVudBgBIAEoCzIWLm1hbGFjaGkudjEuQXNzaWdubWVudBIQCghhbGl2ZV9tcxgCIAEoBSJ2CgxMZWF2ZVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSDgoGbWVtYmVyGAMgASgJEg4KBmN1cnNvchgEIAEoCRIoCglkZWxpdmVyZWQYBSADKAsyFS5tYWxhY2hpLnYxLkRlbGl2ZXJlZCIPCg1MZWF2ZVJlc3BvbnNlIkQKFEdldEFzc2lnbm1lbnRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEg4KBm1lbWJlchgDIAEoCSJDChVHZXRBc3NpZ25tZW50UmVzcG9uc2USKgoKYXNzaWdubWVudBgBIAEoCzIWLm1hbGFjaGkudjEuQXNzaWdubWVudCIwChBSZWNvbmNpbGVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJIicKEVJlY29uY2lsZVJlc3BvbnNlEhIKCmdlbmVyYXRpb24YASABKAQiWQoRTGlzdEdyb3Vwc1JlcXVlc3QSDQoFdG9waWMYASABKAkSDgoGcHJlZml4GAIgASgJEiUKBHBhZ2UYAyABKAsyFy5tYWxhY2hpLnYxLlBhZ2VSZXF1ZXN0IlcKEkxpc3RHcm91cHNSZXNwb25zZRIoCgZncm91cHMYASADKAsyGC5tYWxhY2hpLnYxLkdyb3VwU3VtbWFyeRIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkiXgoMR3JvdXBTdW1tYXJ5EgwKBG5hbWUYASABKAkSDwoHbWVtYmVycxgCIAEoBRIvCgtjb21taXRfdGltZRgDIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAiNAoURGVzY3JpYmVHcm91cFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkitQIKFURlc2NyaWJlR3JvdXBSZXNwb25zZRINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRISCgpnZW5lcmF0aW9uGAMgASgEEg8KB3ZlcnNpb24YBCABKAQSLwoLY29tbWl0X3RpbWUYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiwKB21lbWJlcnMYBiADKAsyGy5tYWxhY2hpLnYxLkdyb3VwTWVtYmVySW5mbxIwCglwb3NpdGlvbnMYByADKAsyHS5tYWxhY2hpLnYxLkdyb3VwUG9zaXRpb25JbmZvEhAKA2xhZxgIIAEoBEgAiAEBEhMKBmxhZ19tcxgJIAEoA0gBiAEBEg4KBmN1cnNvchgKIAEoCUIGCgRfbGFnQgkKB19sYWdfbXMiUwoPR3JvdXBNZW1iZXJJbmZvEg4KBm1lbWJlchgBIAEoCRIMCgRuYW1lGAIgASgJEhIKCnNlc3Npb25fbXMYAyABKAUSDgoGcmFuZ2VzGAQgASgFIpYBChFHcm91cFBvc2l0aW9uSW5mbxINCgVyYW5nZRgBIAEoCRIjCgVzbGljZRgCIAEoCzIULm1hbGFjaGkudjEuS2V5U2xpY2USDgoGb2Zmc2V0GAMgASgEEg4KBm1lbWJlchgEIAEoCRITCgtuZXh0X21lbWJlchgFIAEoCRIQCgNsYWcYBiABKARIAIgBAUIGCgRfbGFnIpUBChFSZXNldEdyb3VwUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIqCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbkgAEhAKBmN1cnNvchgEIAEoCUgAEg0KBWZvcmNlGAUgASgIEg8KB2RyeV9ydW4YBiABKAhCBAoCdG8iPgoSUmVzZXRHcm91cFJlc3BvbnNlEg4KBmN1cnNvchgBIAEoCRIQCgNsYWcYAiABKARIAIgBAUIGCgRfbGFnIkEKEkRlbGV0ZUdyb3VwUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRINCgVmb3JjZRgDIAEoCCIVChNEZWxldGVHcm91cFJlc3BvbnNlMrwGCgxHcm91cFNlcnZpY2USOQoEUG9sbBIXLm1hbGFjaGkudjEuUG9sbFJlcXVlc3QaGC5tYWxhY2hpLnYxLlBvbGxSZXNwb25zZRI5CgRKb2luEhcubWFsYWNoaS52MS5Kb2luUmVxdWVzdBoYLm1hbGFjaGkudjEuSm9pblJlc3BvbnNlEkgKCUhlYXJ0YmVhdBIcLm1hbGFjaGkudjEuSGVhcnRiZWF0UmVxdWVzdBodLm1hbGFjaGkudjEuSGVhcnRiZWF0UmVzcG9uc2USPwoGQ29tbWl0EhkubWFsYWNoaS52MS5Db21taXRSZXF1ZXN0GhoubWFsYWNoaS52MS5Db21taXRSZXNwb25zZRI8CgVMZWF2ZRIYLm1hbGFjaGkudjEuTGVhdmVSZXF1ZXN0GhkubWFsYWNoaS52MS5MZWF2ZVJlc3BvbnNlElkKDUdldEFzc2lnbm1lbnQSIC5tYWxhY2hpLnYxLkdldEFzc2lnbm1lbnRSZXF1ZXN0GiEubWFsYWNoaS52MS5HZXRBc3NpZ25tZW50UmVzcG9uc2UiA5ACARJICglSZWNvbmNpbGUSHC5tYWxhY2hpLnYxLlJlY29uY2lsZVJlcXVlc3QaHS5tYWxhY2hpLnYxLlJlY29uY2lsZVJlc3BvbnNlElAKCkxpc3RHcm91cHMSHS5tYWxhY2hpLnYxLkxpc3RHcm91cHNSZXF1ZXN0Gh4ubWFsYWNoaS52MS5MaXN0R3JvdXBzUmVzcG9uc2UiA5ACARJZCg1EZXNjcmliZUdyb3VwEiAubWFsYWNoaS52MS5EZXNjcmliZUdyb3VwUmVxdWVzdBohLm1hbGFjaGkudjEuRGVzY3JpYmVHcm91cFJlc3BvbnNlIgOQAgESSwoKUmVzZXRHcm91cBIdLm1hbGFjaGkudjEuUmVzZXRHcm91cFJlcXVlc3QaHi5tYWxhY2hpLnYxLlJlc2V0R3JvdXBSZXNwb25zZRJOCgtEZWxldGVHcm91cBIeLm1hbGFjaGkudjEuRGVsZXRlR3JvdXBSZXF1ZXN0Gh8ubWFsYWNoaS52MS5EZWxldGVHcm91cFJlc3BvbnNlQjtaOWdpdGh1Yi5jb20vbWFsYWNoaWxvZy9tYWxhY2hpL2dlbi9nby9tYWxhY2hpL3YxO21hbGFjaGl2MWIGcHJvdG8z", [file_google_protobuf_timestamp, file_malachi_v1_common, file_malachi_v1_fetch, file_malachi_v1_produce]);
+  fileDesc("ChZtYWxhY2hpL3YxL2dyb3VwLnByb3RvEgptYWxhY2hpLnYxIvsCCgtQb2xsUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIOCgZtZW1iZXIYAyABKAkSDgoGY3Vyc29yGAQgASgJEg4KBndvcmtlZBgFIAEoCRIoCglkZWxpdmVyZWQYBiADKAsyFS5tYWxhY2hpLnYxLkRlbGl2ZXJlZBIoCgVzdGFydBgHIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhIMCgRuYW1lGAggASgJEhIKCnNlc3Npb25fbXMYCSABKAUSEwoLbWF4X3JlY29yZHMYCiABKAUSEQoJbWF4X2J5dGVzGAsgASgFEg8KB3dhaXRfbXMYDCABKAUSJgoIZW5jb2RpbmcYDSABKA4yFC5tYWxhY2hpLnYxLkVuY29kaW5nEhMKC2ZhaWxfb25fZ2FwGA4gASgIEhQKDHdhbnRfYXRfdGFpbBgPIAEoCBILCgNlbmQYECABKAkSDwoHZmV0Y2hlZBgRIAEoCSKxAQoMUG9sbFJlc3BvbnNlEg4KBm1lbWJlchgBIAEoCRInCgRwYWdlGAIgASgLMhkubWFsYWNoaS52MS5GZXRjaFJlc3BvbnNlEioKCmFzc2lnbm1lbnQYAyABKAsyFi5tYWxhY2hpLnYxLkFzc2lnbm1lbnQSEAoIYWxpdmVfbXMYBCABKAUSEwoLZW5kX2FwcGxpZWQYBSABKAgSFQoNc3BsaXRfcGVuZGluZxgGIAEoCCKUAQoKQXNzaWdubWVudBISCgpnZW5lcmF0aW9uGAEgASgEEg8KB3ZlcnNpb24YAiABKAQSKQoGcmFuZ2VzGAMgAygLMhkubWFsYWNoaS52MS5Bc3NpZ25lZFJhbmdlEg8KB21lbWJlcnMYBCABKAUSDgoGY29taW5nGAUgASgFEhUKDWNvbW1pdF93YW50ZWQYBiABKAgiVAoNQXNzaWduZWRSYW5nZRINCgVyYW5nZRgBIAEoCRIjCgVzbGljZRgCIAEoCzIULm1hbGFjaGkudjEuS2V5U2xpY2USDwoHbGVhdmluZxgDIAEoCCJ3CgtKb2luUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIoCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhIMCgRuYW1lGAQgASgJEhIKCnNlc3Npb25fbXMYBSABKAUibAoMSm9pblJlc3BvbnNlEg4KBm1lbWJlchgBIAEoCRIOCgZjdXJzb3IYAiABKAkSKgoKYXNzaWdubWVudBgDIAEoCzIWLm1hbGFjaGkudjEuQXNzaWdubWVudBIQCghhbGl2ZV9tcxgEIAEoBSJAChBIZWFydGJlYXRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEg4KBm1lbWJlchgDIAEoCSJRChFIZWFydGJlYXRSZXNwb25zZRIqCgphc3NpZ25tZW50GAEgASgLMhYubWFsYWNoaS52MS5Bc3NpZ25tZW50EhAKCGFsaXZlX21zGAIgASgFIogBCg1Db21taXRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEg4KBm1lbWJlchgDIAEoCRIOCgZjdXJzb3IYBCABKAkSKAoJZGVsaXZlcmVkGAUgAygLMhUubWFsYWNoaS52MS5EZWxpdmVyZWQSDwoHZmV0Y2hlZBgGIAEoCSJOCg5Db21taXRSZXNwb25zZRIqCgphc3NpZ25tZW50GAEgASgLMhYubWFsYWNoaS52MS5Bc3NpZ25tZW50EhAKCGFsaXZlX21zGAIgASgFIocBCgxMZWF2ZVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSDgoGbWVtYmVyGAMgASgJEg4KBmN1cnNvchgEIAEoCRIoCglkZWxpdmVyZWQYBSADKAsyFS5tYWxhY2hpLnYxLkRlbGl2ZXJlZBIPCgdmZXRjaGVkGAYgASgJIg8KDUxlYXZlUmVzcG9uc2UiRAoUR2V0QXNzaWdubWVudFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSDgoGbWVtYmVyGAMgASgJIkMKFUdldEFzc2lnbm1lbnRSZXNwb25zZRIqCgphc3NpZ25tZW50GAEgASgLMhYubWFsYWNoaS52MS5Bc3NpZ25tZW50IjAKEFJlY29uY2lsZVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkiJwoRUmVjb25jaWxlUmVzcG9uc2USEgoKZ2VuZXJhdGlvbhgBIAEoBCJZChFMaXN0R3JvdXBzUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIOCgZwcmVmaXgYAiABKAkSJQoEcGFnZRgDIAEoCzIXLm1hbGFjaGkudjEuUGFnZVJlcXVlc3QiVwoSTGlzdEdyb3Vwc1Jlc3BvbnNlEigKBmdyb3VwcxgBIAMoCzIYLm1hbGFjaGkudjEuR3JvdXBTdW1tYXJ5EhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSJeCgxHcm91cFN1bW1hcnkSDAoEbmFtZRgBIAEoCRIPCgdtZW1iZXJzGAIgASgFEi8KC2NvbW1pdF90aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCI0ChREZXNjcmliZUdyb3VwUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCSLGAgoVRGVzY3JpYmVHcm91cFJlc3BvbnNlEg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEhIKCmdlbmVyYXRpb24YAyABKAQSDwoHdmVyc2lvbhgEIAEoBBIvCgtjb21taXRfdGltZRgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLAoHbWVtYmVycxgGIAMoCzIbLm1hbGFjaGkudjEuR3JvdXBNZW1iZXJJbmZvEjAKCXBvc2l0aW9ucxgHIAMoCzIdLm1hbGFjaGkudjEuR3JvdXBQb3NpdGlvbkluZm8SEAoDbGFnGAggASgESACIAQESEwoGbGFnX21zGAkgASgDSAGIAQESDgoGY3Vyc29yGAogASgJEg8KB2V4cGlyZWQYCyABKARCBgoEX2xhZ0IJCgdfbGFnX21zImcKD0dyb3VwTWVtYmVySW5mbxIOCgZtZW1iZXIYASABKAkSDAoEbmFtZRgCIAEoCRISCgpzZXNzaW9uX21zGAMgASgFEg4KBnJhbmdlcxgEIAEoBRISCgpzdGFsbGVkX21zGAUgASgDIqcBChFHcm91cFBvc2l0aW9uSW5mbxINCgVyYW5nZRgBIAEoCRIjCgVzbGljZRgCIAEoCzIULm1hbGFjaGkudjEuS2V5U2xpY2USDgoGb2Zmc2V0GAMgASgEEg4KBm1lbWJlchgEIAEoCRITCgtuZXh0X21lbWJlchgFIAEoCRIQCgNsYWcYBiABKARIAIgBARIPCgdleHBpcmVkGAcgASgEQgYKBF9sYWcilQEKEVJlc2V0R3JvdXBSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEioKBXN0YXJ0GAMgASgLMhkubWFsYWNoaS52MS5TdGFydFBvc2l0aW9uSAASEAoGY3Vyc29yGAQgASgJSAASDQoFZm9yY2UYBSABKAgSDwoHZHJ5X3J1bhgGIAEoCEIECgJ0byJPChJSZXNldEdyb3VwUmVzcG9uc2USDgoGY3Vyc29yGAEgASgJEhAKA2xhZxgCIAEoBEgAiAEBEg8KB2V4cGlyZWQYAyABKARCBgoEX2xhZyJBChJEZWxldGVHcm91cFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSDQoFZm9yY2UYAyABKAgiFQoTRGVsZXRlR3JvdXBSZXNwb25zZTK8BgoMR3JvdXBTZXJ2aWNlEjkKBFBvbGwSFy5tYWxhY2hpLnYxLlBvbGxSZXF1ZXN0GhgubWFsYWNoaS52MS5Qb2xsUmVzcG9uc2USOQoESm9pbhIXLm1hbGFjaGkudjEuSm9pblJlcXVlc3QaGC5tYWxhY2hpLnYxLkpvaW5SZXNwb25zZRJICglIZWFydGJlYXQSHC5tYWxhY2hpLnYxLkhlYXJ0YmVhdFJlcXVlc3QaHS5tYWxhY2hpLnYxLkhlYXJ0YmVhdFJlc3BvbnNlEj8KBkNvbW1pdBIZLm1hbGFjaGkudjEuQ29tbWl0UmVxdWVzdBoaLm1hbGFjaGkudjEuQ29tbWl0UmVzcG9uc2USPAoFTGVhdmUSGC5tYWxhY2hpLnYxLkxlYXZlUmVxdWVzdBoZLm1hbGFjaGkudjEuTGVhdmVSZXNwb25zZRJZCg1HZXRBc3NpZ25tZW50EiAubWFsYWNoaS52MS5HZXRBc3NpZ25tZW50UmVxdWVzdBohLm1hbGFjaGkudjEuR2V0QXNzaWdubWVudFJlc3BvbnNlIgOQAgESSAoJUmVjb25jaWxlEhwubWFsYWNoaS52MS5SZWNvbmNpbGVSZXF1ZXN0Gh0ubWFsYWNoaS52MS5SZWNvbmNpbGVSZXNwb25zZRJQCgpMaXN0R3JvdXBzEh0ubWFsYWNoaS52MS5MaXN0R3JvdXBzUmVxdWVzdBoeLm1hbGFjaGkudjEuTGlzdEdyb3Vwc1Jlc3BvbnNlIgOQAgESWQoNRGVzY3JpYmVHcm91cBIgLm1hbGFjaGkudjEuRGVzY3JpYmVHcm91cFJlcXVlc3QaIS5tYWxhY2hpLnYxLkRlc2NyaWJlR3JvdXBSZXNwb25zZSIDkAIBEksKClJlc2V0R3JvdXASHS5tYWxhY2hpLnYxLlJlc2V0R3JvdXBSZXF1ZXN0Gh4ubWFsYWNoaS52MS5SZXNldEdyb3VwUmVzcG9uc2USTgoLRGVsZXRlR3JvdXASHi5tYWxhY2hpLnYxLkRlbGV0ZUdyb3VwUmVxdWVzdBofLm1hbGFjaGkudjEuRGVsZXRlR3JvdXBSZXNwb25zZUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common, file_malachi_v1_fetch, file_malachi_v1_produce]);
 
 /**
  * @generated from message malachi.v1.PollRequest
@@ -109,11 +109,26 @@ export type PollRequest = Message<"malachi.v1.PollRequest"> & {
   failOnGap: boolean;
 
   /**
-   * If the page is empty, find out whether the member has read all of its ranges.
+   * If the page is empty, find out whether the member has read all of its ranges. A member without ranges is at
+   * the tail only when the whole group has committed that far.
    *
    * @generated from field: bool want_at_tail = 15;
    */
   wantAtTail: boolean;
+
+  /**
+   * A cursor of the topic at which reading stops, as in FetchRequest.
+   *
+   * @generated from field: string end = 16;
+   */
+  end: string;
+
+  /**
+   * The cursor of the page that `delivered` refers to, as in CommitRequest.
+   *
+   * @generated from field: string fetched = 17;
+   */
+  fetched: string;
 };
 
 /**
@@ -152,6 +167,20 @@ export type PollResponse = Message<"malachi.v1.PollResponse"> & {
    * @generated from field: int32 alive_ms = 4;
    */
   aliveMs: number;
+
+  /**
+   * The broker applied the request's `end`. Older brokers ignore that field.
+   *
+   * @generated from field: bool end_applied = 5;
+   */
+  endApplied: boolean;
+
+  /**
+   * The member has read past a split or merge. The group can assign the new ranges after its next commit.
+   *
+   * @generated from field: bool split_pending = 6;
+   */
+  splitPending: boolean;
 };
 
 /**
@@ -397,10 +426,19 @@ export type CommitRequest = Message<"malachi.v1.CommitRequest"> & {
 
   /**
    * What of the page behind the cursor is worked off, too.
+   * An offset beyond the end of its range fails with BEYOND_END.
    *
    * @generated from field: repeated malachi.v1.Delivered delivered = 5;
    */
   delivered: Delivered[];
+
+  /**
+   * Optional: the cursor returned with the page that `delivered` refers to. With it, the broker can check the
+   * offsets without asking each range's primary.
+   *
+   * @generated from field: string fetched = 6;
+   */
+  fetched: string;
 };
 
 /**
@@ -462,6 +500,13 @@ export type LeaveRequest = Message<"malachi.v1.LeaveRequest"> & {
    * @generated from field: repeated malachi.v1.Delivered delivered = 5;
    */
   delivered: Delivered[];
+
+  /**
+   * The cursor of the page that `delivered` refers to, as in CommitRequest.
+   *
+   * @generated from field: string fetched = 6;
+   */
+  fetched: string;
 };
 
 /**
@@ -727,6 +772,14 @@ export type DescribeGroupResponse = Message<"malachi.v1.DescribeGroupResponse"> 
    * @generated from field: string cursor = 10;
    */
   cursor: string;
+
+  /**
+   * Records that retention deleted before the group committed them, counted in offsets. They are not part of `lag`.
+   * The count returns to 0 when the group commits past the gap.
+   *
+   * @generated from field: uint64 expired = 11;
+   */
+  expired: bigint;
 };
 
 /**
@@ -761,6 +814,14 @@ export type GroupMemberInfo = Message<"malachi.v1.GroupMemberInfo"> & {
    * @generated from field: int32 ranges = 4;
    */
   ranges: number;
+
+  /**
+   * How long the member has committed nothing while records were waiting in its ranges. This is a lower bound:
+   * the responding broker counts from its own start at the earliest.
+   *
+   * @generated from field: int64 stalled_ms = 5;
+   */
+  stalledMs: bigint;
 };
 
 /**
@@ -809,6 +870,13 @@ export type GroupPositionInfo = Message<"malachi.v1.GroupPositionInfo"> & {
    * @generated from field: optional uint64 lag = 6;
    */
   lag?: bigint | undefined;
+
+  /**
+   * Records of this range that retention deleted before the group committed them.
+   *
+   * @generated from field: uint64 expired = 7;
+   */
+  expired: bigint;
 };
 
 /**
@@ -890,6 +958,13 @@ export type ResetGroupResponse = Message<"malachi.v1.ResetGroupResponse"> & {
    * @generated from field: optional uint64 lag = 2;
    */
   lag?: bigint | undefined;
+
+  /**
+   * Records after the new position that retention has already deleted.
+   *
+   * @generated from field: uint64 expired = 3;
+   */
+  expired: bigint;
 };
 
 /**

@@ -1,0 +1,103 @@
+package groups
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/fetch"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/frontier"
+)
+
+// silentAfter is how long a broker may take to fail before it counts as unresponsive.
+const silentAfter = 500 * time.Millisecond
+
+// lagReport is the backlog after a position. The API, the CLI and the metrics
+// all take their figures from it.
+type lagReport struct {
+	at     frontier.Frontier
+	total  fetch.Backlog
+	ranges map[storage.RangeID]fetch.Backlog
+
+	// Set by measureAge: the append time of the next record at each position,
+	// and the earliest of them. Zero if there is no such record.
+	next   map[frontier.Position]time.Time
+	oldest time.Time
+}
+
+// measureLag counts the records after f, including those of later ranges.
+func (s *Service) measureLag(ctx context.Context, t *metadata.Topic, f frontier.Frontier) *lagReport {
+	lineage := metadata.Lineage{Topic: t}
+	f.Recover(lineage) // as the group does when it starts at f
+	out := &lagReport{at: f, ranges: map[storage.RangeID]fetch.Backlog{}}
+	silent := map[storage.BrokerID]bool{} // each is waited for once, not once per range
+	for _, r := range t.Ranges() {
+		from := f.Bound(frontier.Position{Range: r.ID, Slice: r.Slice}, lineage)
+		if from > storage.MaxOffset { // the group has read all of it
+			continue
+		}
+		began := time.Now()
+		b := s.deps.Fetch.CountBacklog(ctx, r, from, r.Open != nil && !silent[r.Open.Primary()])
+		if b.Incomplete && time.Since(began) >= silentAfter {
+			silent[r.Open.Primary()] = true
+		}
+		out.ranges[r.ID] = b
+		out.total.Records += b.Records
+		out.total.Expired += b.Expired
+		out.total.Incomplete = out.total.Incomplete || b.Incomplete
+	}
+	return out
+}
+
+// measureAge returns how long the oldest record of a backlog has waited. That
+// may read from a bucket, so it reuses an earlier report, which may be nil, if
+// the same records are still first.
+func (s *Service) measureAge(ctx context.Context, t *metadata.Topic, lag, earlier *lagReport) (time.Duration, error) {
+	switch {
+	case lag.total.Records == 0:
+	case earlier != nil && !earlier.oldest.IsZero() && slices.Equal(earlier.at.Positions, lag.at.Positions) &&
+		earlier.total.Expired == lag.total.Expired && earlier.total.Records <= lag.total.Records:
+		lag.oldest = earlier.oldest
+	default:
+		if err := s.readNextTimes(ctx, t, lag); err != nil {
+			return 0, err
+		}
+	}
+	return s.computeAge(lag.oldest), nil
+}
+
+func (s *Service) readNextTimes(ctx context.Context, t *metadata.Topic, lag *lagReport) (err error) {
+	lag.next = map[frontier.Position]time.Time{}
+	for _, p := range lag.at.Positions {
+		at, err := s.deps.Fetch.Next(ctx, t, frontier.Frontier{Topic: t.UID, Positions: []frontier.Position{p}})
+		if err != nil {
+			return err
+		}
+		lag.next[p] = at
+		if lag.oldest.IsZero() || !at.IsZero() && at.Before(lag.oldest) {
+			lag.oldest = at
+		}
+	}
+	if lag.oldest.IsZero() { // the next record is in a merged range, which no position enters alone
+		lag.oldest, err = s.deps.Fetch.Next(ctx, t, lag.at)
+	}
+	return err
+}
+
+// computeAge is the time since t, or 0 for the zero time.
+func (s *Service) computeAge(t time.Time) time.Duration {
+	if t.IsZero() {
+		return 0
+	}
+	return max(0, s.deps.Now().Sub(t))
+}
+
+// encodeLag is the API's lag: unset if a range did not respond.
+func encodeLag(b fetch.Backlog) *uint64 {
+	if b.Incomplete {
+		return nil
+	}
+	return &b.Records
+}
