@@ -15,17 +15,16 @@ const asidePages = 100
 // beginAnew goes back to what is committed, because others have waited for a session until this program commits. That is enough where a range is to go to another member.
 // Not so after a merge: the new range has one reader, who must have worked off both halves, and two members that wait for more records before they commit get none.
 // Then one of them leaves its half to the other one until the group has come past it.
-func (m *Member) beginAnew(ctx context.Context) {
-	if m.marked.cursor != m.stalledAt {
-		m.stalledAt, m.stalls = m.marked.cursor, 0
+func (m *Member) beginAnew(ctx context.Context, current *membership) {
+	m.rewindPosition(current)
+	if m.commits != m.stalledAt {
+		m.stalledAt, m.stalls = m.commits, 0
 	}
 	if m.stalls++; m.stalls == 1 || rand.N(2) == 0 { // by chance, so that not both step aside each time
-		m.restart()
 		return
 	}
 	m.stalls = 0
 	_ = m.Leave(ctx) // if it fails, the session ends
-	m.left = false
 	for last := time.Now().Add(10 * m.cfg.Session); time.Now().Before(last) && ctx.Err() == nil; {
 		select {
 		case <-time.After(m.cfg.Session/8 + rand.N(m.cfg.Session/8)):
@@ -41,14 +40,14 @@ func (m *Member) beginAnew(ctx context.Context) {
 func (m *Member) past(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, m.client.cfg.RequestTimeout)
 	defer cancel()
-	g, err := m.client.groups.DescribeGroup(ctx, &malachiv1.DescribeGroupRequest{Topic: m.page.topic, Group: m.group})
+	g, err := m.describeGroup(ctx)
 	if err != nil {
 		return false
 	}
 	if len(g.GetMembers()) == 0 {
 		return true
 	}
-	req := &malachiv1.DescribeTopicRequest{Name: m.page.topic, Page: &malachiv1.PageRequest{PageSize: 1000}}
+	req := &malachiv1.DescribeTopicRequest{Name: m.reader.topic, Page: &malachiv1.PageRequest{PageSize: 1000}}
 	for range asidePages {
 		t, err := m.client.admin.DescribeTopic(ctx, req)
 		if err != nil {

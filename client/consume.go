@@ -14,7 +14,6 @@ import (
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/batch"
 )
 
 // ConsumeConfig says what a consumer reads and how. The zero value reads everything from the earliest record on, for ever.
@@ -81,11 +80,12 @@ type Consumer struct {
 	cursor string                   // where the current page begins
 	end    string                   // where the iteration ends; empty: not known
 	// done is what was delivered beyond cursor, by this consumer or before its token was taken, and the batch in hand up to now.
-	done  progress
-	slice storage.Slice
-	upTo  storage.Offset
-	open  bool    // slice and upTo hold
-	near  *server // of the goroutine that fetches: whom it asks first; may be nil
+	done     progress
+	slice    storage.Slice
+	upTo     storage.Offset
+	open     bool      // slice and upTo hold
+	near     *server   // of the goroutine that fetches: whom it asks first; may be nil
+	failedAt time.Time // of that goroutine: when a broker last failed it
 }
 
 // Consume prepares a consumer; it does no I/O. Errors wrap ErrInvalid or ErrTooLarge and tell every fault.
@@ -172,19 +172,15 @@ func (c *Consumer) Records(ctx context.Context) iter.Seq2[Record, error] {
 				yield(Record{}, p.err)
 				return
 			}
-			for _, g := range p.GetGaps() {
-				c.tell(g)
-			}
+			items := c.openPage(p.FetchResponse)
 			if c.cfg.ExitAtEnd && len(p.GetBatches()) == 0 && p.GetAtTail() {
 				c.turnPage(p.GetCursor())
 				c.end = "" // the next iteration has an end of its own
 				return
 			}
 			next = c.fetch(ctx, &fetching, p.GetCursor()) // while this page is read
-			for _, b := range p.GetBatches() {
-				if !c.batch(b, yield) {
-					return
-				}
+			if !c.deliverPage(ctx, items, yield) {
+				return
 			}
 			c.turnPage(p.GetCursor())
 		}
@@ -195,15 +191,9 @@ func (c *Consumer) Records(ctx context.Context) iter.Seq2[Record, error] {
 // delivered before.
 func (c *Consumer) begin(ctx context.Context, attempt time.Duration) error {
 	if c.start == nil && c.cursor != "" && len(c.done) == 0 {
-		if c.client.brokers.alone() {
-			_, _ = c.client.routes(ctx, c.topic) // for the other brokers' addresses; what is wrong the first page tells
-		}
-		return nil
+		return c.client.discoverBrokers(ctx, c.topic)
 	}
-	req := &malachiv1.GetCursorRequest{Topic: c.topic, Start: c.start, Cursor: c.cursor}
-	for s, o := range c.done {
-		req.Delivered = append(req.Delivered, &malachiv1.Delivered{Slice: &malachiv1.KeySlice{Prefix: s.Prefix, Depth: uint32(s.Depth)}, Offset: uint64(o)})
-	}
+	req := &malachiv1.GetCursorRequest{Topic: c.topic, Start: c.start, Cursor: c.cursor, Delivered: encodeProgress(c.done)}
 	var cursor string
 	err := c.client.retry(ctx, "get cursor", attempt, func(ctx context.Context, s *server) error {
 		r, err := s.fetch.GetCursor(ctx, req)
@@ -221,6 +211,23 @@ func (c *Consumer) begin(ctx context.Context, attempt time.Duration) error {
 	clear(c.done)
 	return nil
 }
+
+// discoverBrokers learns the other brokers' addresses for failover. It fails
+// only if no broker is reachable: the first page reports every other problem.
+func (c *Client) discoverBrokers(ctx context.Context, topic string) error {
+	if !c.brokers.alone() {
+		return nil
+	}
+	_, err := c.routes(ctx, topic)
+	if e, ok := errors.AsType[*Error](err); ok && e.local {
+		return err
+	}
+	return nil
+}
+
+// failoverHold is how long a consumer stays with its broker after a failover.
+// Brokers keep recommending a range's primary even if it cannot serve reads.
+const failoverHold = 10 * time.Second
 
 type page struct {
 	*malachiv1.FetchResponse
@@ -251,10 +258,12 @@ func (c *Consumer) page(ctx context.Context, cursor string) page {
 		limit := c.client.cfg.RequestTimeout + time.Duration(req.WaitMs)*time.Millisecond
 		err := c.client.retryFrom(ctx, c.near, "fetch", limit, func(ctx context.Context, s *server) (err error) {
 			c.near = s
-			resp, err = s.fetch.Fetch(ctx, req)
+			if resp, err = s.fetch.Fetch(ctx, req); err != nil {
+				c.failedAt = time.Now()
+			}
 			return err
 		})
-		if resp.GetServer() != "" {
+		if resp.GetServer() != "" && time.Since(c.failedAt) > failoverHold {
 			c.near = c.client.brokers.at(resp.GetServer())
 		}
 		switch {
@@ -285,10 +294,11 @@ func (c *Client) retry(ctx context.Context, op string, limit time.Duration, f fu
 func (c *Client) retryFrom(ctx context.Context, first *server, op string, limit time.Duration, f func(context.Context, *server) error) error {
 	deadline := time.Now().Add(c.cfg.DeliveryTimeout)
 	pause := c.backoff()
-	for s := first; ; s = nil {
-		if s == nil {
-			s = c.brokers.pick(0)
-		}
+	s := first
+	if s == nil {
+		s = c.brokers.pick(0)
+	}
+	for {
 		call, cancel := context.WithTimeout(ctx, limit)
 		err := f(call, s)
 		cancel()
@@ -305,6 +315,7 @@ func (c *Client) retryFrom(ctx context.Context, first *server, op string, limit 
 			return e
 		}
 		c.brokers.failed(s, e)
+		s = c.brokers.pick(0) // before the backoff, which may outlast the failed broker's penalty
 		if !pause.wait(ctx, e.RetryDelay, deadline) {
 			if ctx.Err() != nil {
 				return context.Cause(ctx)
@@ -343,61 +354,22 @@ func (c *Consumer) settle() {
 	c.open = false
 }
 
-// batch yields a batch's records and reports whether the loop goes on. Each has a decoder of its own, so that its records stay
-// valid.
-func (c *Consumer) batch(b *malachiv1.RawBatch, yield func(Record, error) bool) bool {
-	c.settle()
-	h, err := batch.ParseHeader(b.GetData())
-	if err != nil { // which records these are is not known, so the page's end must take the cursor beyond them
-		return yield(Record{}, &BatchError{Topic: c.topic, Err: err})
-	}
-	from := h.Base + storage.Offset(max(b.GetSkipRecords(), 0))
-	end := storage.Offset(h.End())
-	c.slice, c.upTo, c.open = h.Slice, min(from, end), true
-	if h.Kind != batch.KindData || from >= end {
-		c.upTo = end
-		return true
-	}
-	var d batch.Decoder
-	if _, err := d.Open(b.GetData()); err != nil {
-		c.upTo = end
-		return yield(Record{}, &BatchError{Topic: c.topic, Base: h.Base, Records: h.Records, Err: err})
-	}
-	appended := time.Unix(0, int64(h.AppendTime))
-	var names *batch.Identities
-	if c.cfg.IDs {
-		names = batch.NewIdentities(&h)
-	}
-	var r batch.Record
-	for at := h.Base; d.Next(&r); at++ {
-		id := ""
-		if names != nil {
-			id = names.Next(&r)
+// deliverPage yields the items of a page and reports whether the loop continues.
+func (c *Consumer) deliverPage(ctx context.Context, p *pageReader, yield func(Record, error) bool) bool {
+	for p.readItem() {
+		if ctx.Err() != nil {
+			yield(Record{}, context.Cause(ctx))
+			return false
 		}
-		if at < from {
-			continue
+		if p.end > 0 { // otherwise only the end of the page moves the cursor past the item
+			if p.header.Slice != c.slice {
+				c.settle()
+			}
+			c.slice, c.upTo, c.open = p.header.Slice, p.end, true
 		}
-		c.upTo = at + 1
-		out := toRecord(&r, appended)
-		out.ID = id
-		if !yield(out, nil) {
+		if !yield(p.record, p.err) {
 			return false
 		}
 	}
-	if err := d.Err(); err != nil {
-		c.upTo = end
-		return yield(Record{}, &BatchError{Topic: c.topic, Base: h.Base, Records: h.Records, Err: err})
-	}
 	return true
-}
-
-func toRecord(r *batch.Record, appended time.Time) Record {
-	out := Record{Key: r.Key, Value: r.Value, Time: time.Unix(0, int64(r.Time)), AppendTime: appended}
-	if len(r.Headers) > 0 {
-		out.Headers = make([]Header, len(r.Headers)) // the decoder reuses its own
-		for i, h := range r.Headers {
-			out.Headers[i] = Header{Key: string(h.Key), Value: h.Value}
-		}
-	}
-	return out
 }

@@ -48,6 +48,14 @@ const (
 // progress is, per range, the first offset not delivered.
 type progress map[storage.Slice]storage.Offset
 
+func encodeProgress(done progress) (out []*malachiv1.Delivered) {
+	for s, offset := range done {
+		slice := &malachiv1.KeySlice{Prefix: s.Prefix, Depth: uint32(s.Depth)}
+		out = append(out, &malachiv1.Delivered{Slice: slice, Offset: uint64(offset)})
+	}
+	return out
+}
+
 // formatToken writes a cursor with what was delivered beyond it.
 func formatToken(cursor string, done progress) string {
 	if len(done) == 0 {

@@ -6,16 +6,29 @@ import (
 	"errors"
 	"fmt"
 	"iter"
-	"maps"
+	"log/slog"
 	"os"
-	"slices"
-	"sync"
+	"sync/atomic"
 	"time"
 
 	"connectrpc.com/connect/v2"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group/member"
+)
+
+// Causes that GroupConfig.OnLost receives, besides the errors of brokers.
+var (
+	// ErrWorkTimeout: the member left its group because the application
+	// exceeded GroupConfig.WorkTimeout. It is an *Error of reason MEMBER_GONE.
+	ErrWorkTimeout error = &Error{
+		Op: "consume", Code: connect.CodeFailedPrecondition, Reason: malachiv1.Reason_MEMBER_GONE,
+		Message: "processing took longer than the work timeout, so the member left its group",
+	}
+	// ErrRewound: the member returned to its last commit, because Records was
+	// called again or because other members waited a whole session for a commit.
+	ErrRewound = errors.New("the member returned to its last commit")
 )
 
 // GroupConfig says how a member of a consumer group reads. The zero value is good.
@@ -27,13 +40,27 @@ type GroupConfig struct {
 	Name string
 	// Session is for how long the member may be unreachable before others get its ranges; 1 s to 10 min; 0 means 30 s.
 	Session time.Duration
-	// Commit says who tells the group that records are worked off.
+	// WorkTimeout limits how long the loop may spend on one record or one call of
+	// BeforeCommit. After that the member leaves, so that others get its ranges,
+	// and rejoins when the loop continues. 0 means no limit.
+	WorkTimeout time.Duration
+	// Commit selects automatic or manual commits.
 	Commit CommitMode
-	// CommitEvery is how often that is told; 0 means 1 s. After a crash, what was not told comes again.
+	// CommitEvery is the interval of automatic commits; 0 means 1 s. A rebalance
+	// causes an earlier commit. After a crash, uncommitted records are redelivered.
 	CommitEvery time.Duration
-	// BeforeCommit, if not nil, is called on the loop's own goroutine before the group is told that records are worked off, for a program that gathers what it writes. After
-	// an error it is not told, and BeforeCommit is called again later. With CommitManual see there: it may call Member.Commit, and need not.
+	// BeforeCommit, if not nil, flushes the application's buffered output. It runs
+	// on the loop's goroutine when a commit is due, and only while the member owns
+	// its ranges. After an error the records stay uncommitted, and it is retried.
+	// With CommitManual it runs only for a rebalance, and may call Member.Commit.
 	BeforeCommit func() error
+	// OnLost, if not nil, must discard the application's buffered output: the
+	// uncommitted records are redelivered, and another member may already have
+	// processed newer ones. It runs on the goroutine of the loop or of Leave,
+	// before any further record. The cause is ErrWorkTimeout, ErrRewound, or the
+	// *Error that ended the membership. If OnLost is nil, a lost membership is a
+	// warning in the default logger of log/slog.
+	OnLost func(cause error)
 	// OnAssign, if not nil, is told on the loop's own goroutine how many parts of the topic the member reads, whenever that changes.
 	OnAssign func(Assigned)
 
@@ -43,18 +70,24 @@ type GroupConfig struct {
 	IDs        bool
 	FailOnGap  bool
 	OnGap      func(Gap)
-	// ExitAtEnd ends the iteration when the member has read all that it has of the topic.
+	// ExitAtEnd ends the iteration when the member has read everything in its
+	// ranges that was acknowledged before the iteration began. A member without
+	// ranges waits until it gets some, or until the group has committed that far.
 	ExitAtEnd bool
+	// Until is ExitAtEnd with another end, such as At a time. The zero value is no end.
+	Until Start
 }
 
-// CommitMode says who tells the group that records are worked off.
+// CommitMode says when records are committed.
 type CommitMode int
 
 const (
-	// CommitAuto: a record is worked off when the loop asks for the next one.
+	// CommitAuto commits processed records periodically. A record is processed
+	// when the loop asks for the next one and its context has not ended.
 	CommitAuto CommitMode = iota
-	// CommitManual: records are worked off up to the last call of Member.Commit. When ranges change hands, others wait for that: GroupConfig.BeforeCommit is called, to finish
-	// and commit what is gathered. Without it, what is not committed within a session comes again, here or at another member.
+	// CommitManual commits when Member.Commit is called. A rebalance needs a commit,
+	// so it calls GroupConfig.BeforeCommit and commits. Without BeforeCommit it waits
+	// for up to a session; then the uncommitted records are redelivered.
 	CommitManual
 )
 
@@ -70,48 +103,24 @@ type Member struct {
 	group  string
 	name   string // an own one if the program has given none: a join whose answer was lost must not leave a member behind
 	cfg    GroupConfig
-	page   *Consumer // the page in hand
+	reader *Consumer // holds the topic, the start, the end and the page settings
 
-	read     string        // cursor behind that page
-	marked   reached       //  CommitManual: up to where records are worked off
-	ready    reached       // CommitAuto: the same, and BeforeCommit knows
-	wanted   time.Duration // CommitManual: since when others wait for a commit; 0: they do not
-	untold   bool          // something is worked off that the group was not told
-	told     reached       // what it was told last
-	toldAt   time.Duration
-	asked    bool // others wait until the group is told
-	assigned Assigned
-	empty    int // pages without a record, one after the other
+	current      atomic.Pointer[membership]
+	assigned     Assigned // as last reported to OnAssign
+	lossReported bool     // of the current membership
+	dropped      bool     // the last delivered records can no longer be committed
 
-	stalledAt string // the commit behind which it began anew last because others waited for the next one
-	stalls    int    // how often in a row
-	left      bool   // with records that were not committed
-
-	birth time.Time // times of a member count from here
-	mu    sync.Mutex
-	id    string
-	ended bool          // the group has said that it is no member any more
-	alive time.Duration // until when records may be yielded
-	until time.Time     // the same by the wall clock: the steady one stands still while a machine sleeps
-	heard time.Duration // when the last answered call was sent
-}
-
-// reached is a cursor, and what was delivered beyond it.
-type reached struct {
-	cursor string
-	done   progress
-}
-
-func (p reached) delivered() (out []*malachiv1.Delivered) {
-	for s, o := range p.done {
-		out = append(out, &malachiv1.Delivered{Slice: &malachiv1.KeySlice{Prefix: s.Prefix, Depth: uint32(s.Depth)}, Offset: uint64(o)})
-	}
-	return out
+	commits   int // explicit commits so far
+	stalledAt int // their number when beginAnew last ran
+	stalls    int // how often in a row
 }
 
 // ConsumeGroup prepares a member; it does no I/O. Errors wrap ErrInvalid or ErrTooLarge.
 func (c *Client) ConsumeGroup(topicName, group string, cfg GroupConfig) (*Member, error) {
-	page, err := c.Consume(topicName, ConsumeConfig{From: cfg.From, MaxRecords: cfg.MaxRecords, MaxBytes: cfg.MaxBytes, IDs: cfg.IDs, OnGap: cfg.OnGap})
+	reader, err := c.Consume(topicName, ConsumeConfig{
+		From: cfg.From, Until: cfg.Until, ExitAtEnd: cfg.ExitAtEnd, MaxRecords: cfg.MaxRecords, MaxBytes: cfg.MaxBytes,
+		IDs: cfg.IDs, FailOnGap: cfg.FailOnGap, OnGap: cfg.OnGap,
+	})
 	switch {
 	case err != nil:
 		return nil, err
@@ -119,8 +128,8 @@ func (c *Client) ConsumeGroup(topicName, group string, cfg GroupConfig) (*Member
 		return nil, fmt.Errorf("group %s: Session is %v, want 1s to 10m: %w", group, cfg.Session, storage.ErrInvalid)
 	case cfg.CommitEvery < 0 || cfg.Commit < CommitAuto || cfg.Commit > CommitManual:
 		return nil, fmt.Errorf("group %s: CommitEvery is %v and Commit %d: %w", group, cfg.CommitEvery, cfg.Commit, storage.ErrInvalid)
-	case page.start == nil && page.cursor != "":
-		return nil, fmt.Errorf("group %s: From is a cursor: a group begins at earliest, latest or a time, and can be reset to a cursor: %w", group, storage.ErrInvalid)
+	case cfg.WorkTimeout < 0:
+		return nil, fmt.Errorf("group %s: WorkTimeout is %v, want 0 or more: %w", group, cfg.WorkTimeout, ErrInvalid)
 	}
 	if cfg.CommitEvery == 0 {
 		cfg.CommitEvery = time.Second
@@ -128,7 +137,8 @@ func (c *Client) ConsumeGroup(topicName, group string, cfg GroupConfig) (*Member
 	if cfg.Session == 0 {
 		cfg.Session = 30 * time.Second
 	}
-	m := &Member{client: c, group: group, name: cfg.Name, cfg: cfg, page: page, birth: time.Now()}
+	m := &Member{client: c, group: group, name: cfg.Name, cfg: cfg, reader: reader}
+	m.resetMembership()
 	if m.name == "" {
 		host, _ := os.Hostname() // for people: without one the rest will do
 		m.name = fmt.Sprintf("%.200s-%s", host, rand.Text()[:8])
@@ -162,189 +172,123 @@ func (c *Client) ResetGroup(ctx context.Context, topicName, group string, r Grou
 	return resp, nil
 }
 
-// Records joins the group and yields record after record, waiting for new ones until ctx ends. What Consumer.Records says of records and errors holds here, too.
+// Records joins the group and yields records until ctx ends. Records and errors
+// behave as in Consumer.Records.
 //
-// A record comes at least once. It comes again, here or at another member, if the loop has ended within it, or if the member was silent for its session before the group was
-// told. After the end, Records may be called again and goes on behind what is worked off. Call Leave when nothing more is to be read.
+// Delivery is at least once. A record is redelivered, here or to another member,
+// if the loop breaks, returns, panics or is cancelled while handling it, or if
+// the member loses its ranges before the record is committed. Records may be
+// called again: it resumes after the last processed record, or with CommitManual
+// after the last commit. Call Leave when done.
 func (m *Member) Records(ctx context.Context) iter.Seq2[Record, error] {
 	return func(yield func(Record, error) bool) {
-		var running sync.WaitGroup
-		defer running.Wait()
-		ctx, cancel := context.WithCancelCause(ctx)
-		defer m.client.onClose(func() { cancel(ErrClosed) })()
-		defer cancel(nil)
-		running.Go(func() { m.keepAlive(ctx) })
-		m.left = false
-		_, _ = m.commit(ctx) // what the loop before has left of its page comes again
-		m.restart()
-		next := m.fetch(ctx, &running)
-		for {
-			p, err := m.await(ctx, next)
-			switch {
-			case isGone(err):
-				if err = m.replaced(ctx, err); err == nil {
-					m.rejoin()
-					next = m.fetch(ctx, &running)
-					continue
-				}
-				fallthrough
-			case err != nil:
-				yield(Record{}, err)
-				return
-			}
-			m.assign(p.GetAssignment())
-			m.asked = p.GetAssignment().GetCommitWanted()
-			for _, g := range p.GetPage().GetGaps() {
-				m.page.tell(g)
-			}
-			m.read = p.GetPage().GetCursor()
-			if m.empty++; len(p.GetPage().GetBatches()) == 0 {
-				m.page.turnPage(m.read)
-				if m.marked.cursor == "" { // where it has begun
-					m.marked, m.ready = m.here(), m.here()
-				}
-				if m.awaited(ctx, p.GetAssignment().GetCommitWanted()) {
-					m.beginAnew(ctx)
-				}
-				if !m.cfg.ExitAtEnd || !p.GetPage().GetAtTail() || m.assigned.Coming > 0 {
-					next = m.fetch(ctx, &running)
-					continue
-				}
-				if _, err := m.commit(ctx); err != nil {
-					yield(Record{}, err)
-				}
-				return
-			}
-			m.empty = 0
-			next = m.fetch(ctx, &running) // while this page is read
-			switch m.deliver(ctx, p.GetPage().GetBatches(), yield) {
-			case pageDone:
-				m.page.turnPage(m.read)
-				if m.awaited(ctx, p.GetAssignment().GetCommitWanted()) {
-					next = m.pass(ctx, next, &running)
-				}
-			case loopDone:
-				return
-			case sessionOver:
-				next = m.pass(ctx, next, &running)
-			}
-		}
+		loop := groupLoop{Member: m, yield: yield}
+		loop.run(ctx)
 	}
 }
 
-// pass leaves out the rest of a page that may be somebody else's, and begins where the group is, if the member is still one: the call under way tells.
-func (m *Member) pass(ctx context.Context, next <-chan polled, running *sync.WaitGroup) <-chan polled {
-	p := <-next
-	if p.err == nil {
-		_, _ = m.commit(ctx)
-		m.restart()
-		return m.fetch(ctx, running)
+// Commit commits the records yielded so far and returns when the group has
+// recorded them. Inside the loop that includes the latest record. After the
+// loop, the record at which it stopped is included only with CommitManual, and
+// never after a panic. An error of reason MEMBER_GONE means that the member has
+// lost its ranges and the records are redelivered.
+func (m *Member) Commit(ctx context.Context) error {
+	current := m.current.Load()
+	if err := queryState(current, (*member.State).Lost); err != nil {
+		return err
 	}
-	failed := make(chan polled, 1)
-	failed <- p
-	return failed
-}
-
-// awaited tells a program that commits by hand when others wait for that. After a session it reports that the member is to begin anew behind what is committed. Nothing is in hand.
-func (m *Member) awaited(ctx context.Context, wanted bool) (anew bool) {
-	here := m.here()
-	if m.cfg.Commit != CommitManual || !wanted || here.cursor == m.marked.cursor && maps.Equal(here.done, m.marked.done) {
-		m.wanted = 0
-		return false
+	if m.dropped {
+		return &Error{Op: "commit", Code: connect.CodeFailedPrecondition, Reason: malachiv1.Reason_MEMBER_GONE,
+			Message: "the member has left the group: its uncommitted records are redelivered"}
 	}
-	now := time.Since(m.birth)
-	switch {
-	case m.cfg.BeforeCommit != nil:
-		if m.cfg.BeforeCommit() == nil {
-			_ = m.Commit(ctx) // asked for again, if this fails
-		}
-	case m.wanted == 0:
-		m.wanted = now
-	case now-m.wanted > m.cfg.Session:
-		m.wanted = 0
-		return true
-	}
-	return false
-}
-
-type pageEnd int
-
-const (
-	pageDone pageEnd = iota
-	loopDone
-	sessionOver
-)
-
-// deliver yields the records of a page, as long as they are this member's.
-func (m *Member) deliver(ctx context.Context, batches []*malachiv1.RawBatch, yield func(Record, error) bool) pageEnd {
-	end := pageDone
-	one := func(r Record, err error) bool {
-		if !m.mine() {
-			end = sessionOver
-		} else if !yield(r, err) {
-			end = loopDone
-		}
-		if end != pageDone {
-			if err == nil { // it is not worked off
-				m.page.upTo--
-			}
-			return false
-		}
-		m.untold = m.untold || m.cfg.Commit == CommitAuto
-		if m.untold && time.Since(m.birth)-m.toldAt > m.cfg.CommitEvery {
-			_, _ = m.commit(ctx) // told again later, if this fails
-		}
-		return true
-	}
-	for _, b := range batches {
-		if !m.page.batch(b, one) {
-			return end
-		}
-	}
-	return end
-}
-
-// mine reports whether nobody else can have got the member's ranges yet.
-func (m *Member) mine() bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	now := time.Now()
-	return !m.ended && now.Sub(m.birth) < m.alive && now.Round(0).Before(m.until)
-}
-
-func isGone(err error) bool {
-	e, ok := errors.AsType[*Error](err)
-	return ok && e.Reason == malachiv1.Reason_MEMBER_GONE
-}
-
-// replaced says that another program reads under the member's name, if one does: joining again would end that one, and so on.
-func (m *Member) replaced(ctx context.Context, gone error) error {
-	if m.cfg.Name == "" {
+	if queryState(current, (*member.State).ID) == "" {
 		return nil
 	}
-	g, err := m.client.groups.DescribeGroup(ctx, &malachiv1.DescribeGroupRequest{Topic: m.page.topic, Group: m.group})
-	if err != nil || !slices.ContainsFunc(g.GetMembers(), func(o *malachiv1.GroupMemberInfo) bool { return o.GetName() == m.cfg.Name }) {
+	if m.cfg.Commit == CommitAuto {
+		if err := m.flushIfOwner(ctx, current); err != nil {
+			return err
+		}
+	}
+	m.commits++
+	current.updateState((*member.State).Acknowledge)
+	return current.sendCommit(ctx)
+}
+
+// Leave ends the membership after the loop, so that other members get its ranges
+// immediately. With CommitAuto it commits the processed records first.
+func (m *Member) Leave(ctx context.Context) error {
+	current := m.current.Load()
+	if queryState(current, (*member.State).ID) == "" {
 		return nil
 	}
-	return fmt.Errorf("another reader has joined group %s under the name %s, which ends this one: %w", m.group, m.cfg.Name, gone)
+	defer m.resetMembership() // the loop may run again
+	var flushErr error
+	if m.cfg.Commit == CommitAuto && queryState(current, (*member.State).HasUnflushed) {
+		flushErr = m.flushIfOwner(ctx, current)
+	}
+	if cause := queryState(current, (*member.State).Lost); cause != nil {
+		m.reportLoss(cause)
+		flushErr = nil
+	}
+	err := current.sendLeave(ctx)
+	if endsMembership(err) {
+		err = nil
+	}
+	return errors.Join(flushErr, err)
 }
 
-// rejoin forgets the member's life, so that the next call begins another one.
-func (m *Member) rejoin() {
-	m.mu.Lock()
-	m.id, m.ended = "", false
-	m.mu.Unlock()
-	m.marked, m.ready, m.told, m.untold = reached{}, reached{}, reached{}, false
-	m.restart()
+// resetMembership makes the next Poll a join.
+func (m *Member) resetMembership() {
+	old := m.current.Swap(&membership{
+		client: m.client, topic: m.reader.topic, group: m.group, session: m.cfg.Session, epoch: time.Now(),
+		state: member.New(member.Config{
+			Session: storage.Time(m.cfg.Session), CommitEvery: storage.Time(m.cfg.CommitEvery),
+			WorkTimeout: storage.Time(m.cfg.WorkTimeout),
+			Manual:      m.cfg.Commit == CommitManual, CanFlush: m.cfg.BeforeCommit != nil,
+		}),
+	})
+	m.dropped = old != nil && queryState(old, (*member.State).HasUnflushed)
+	m.assigned = Assigned{}
+	m.lossReported = false
 }
 
-// restart begins where the group is.
-func (m *Member) restart() {
-	m.read = ""
-	m.page.turnPage("")
+// flushIfOwner is flushOutput for callers outside the state machine's steps.
+func (m *Member) flushIfOwner(ctx context.Context, current *membership) error {
+	if err := current.confirmLease(ctx); err != nil {
+		return err
+	}
+	return m.flushOutput(current)
 }
 
-func (m *Member) assign(a *malachiv1.Assignment) {
+func (m *Member) flushOutput(current *membership) (err error) {
+	if m.cfg.BeforeCommit != nil {
+		err = m.cfg.BeforeCommit()
+	}
+	current.updateState(func(s *member.State) { s.EndFlush(current.readClock(), err) })
+	return err
+}
+
+func (m *Member) rewindPosition(current *membership) {
+	if queryState(current, (*member.State).Rewind) && m.cfg.OnLost != nil {
+		m.cfg.OnLost(ErrRewound)
+	}
+}
+
+// reportLoss notifies the application, once per membership.
+func (m *Member) reportLoss(cause error) {
+	if m.lossReported {
+		return
+	}
+	m.lossReported = true
+	if m.cfg.OnLost != nil {
+		m.cfg.OnLost(cause)
+		return
+	}
+	slog.Warn("malachi: a group member lost its ranges; uncommitted records are redelivered",
+		"topic", m.reader.topic, "group", m.group, "error", cause)
+}
+
+func (m *Member) reportAssignment(a *malachiv1.Assignment) {
 	now := Assigned{Members: int(a.GetMembers()), Coming: int(a.GetComing())}
 	for _, r := range a.GetRanges() {
 		if !r.GetLeaving() {
@@ -359,202 +303,12 @@ func (m *Member) assign(a *malachiv1.Assignment) {
 	}
 }
 
-// worked is up to where records are worked off, as far as the group may be told.
-func (m *Member) worked() (reached, error) {
-	if m.cfg.Commit == CommitManual {
-		return m.marked, nil
+func (m *Member) describeGroup(ctx context.Context) (*malachiv1.DescribeGroupResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, m.client.cfg.RequestTimeout)
+	defer cancel()
+	g, err := m.client.groups.DescribeGroup(ctx, &malachiv1.DescribeGroupRequest{Topic: m.reader.topic, Group: m.group})
+	if err != nil {
+		return nil, AsError("describe group", err)
 	}
-	if m.untold && m.cfg.BeforeCommit != nil {
-		if err := m.cfg.BeforeCommit(); err != nil {
-			return m.ready, err
-		}
-	}
-	m.ready = m.here()
-	return m.ready, nil
-}
-
-// here is behind the last record that was yielded.
-func (m *Member) here() reached {
-	p := reached{m.page.cursor, maps.Clone(m.page.done)}
-	if m.page.open {
-		p.done[m.page.slice] = max(p.done[m.page.slice], m.page.upTo)
-	}
-	return p
-}
-
-type polled struct {
-	*malachiv1.PollResponse
-	err error
-}
-
-// fetch gets the page behind the one in hand in the background, and tells what is worked off. The channel gets one page; its goroutine ends with ctx.
-func (m *Member) fetch(ctx context.Context, running *sync.WaitGroup) <-chan polled {
-	done, err := m.worked()
-	req := &malachiv1.PollRequest{Topic: m.page.topic, Group: m.group, Cursor: m.read, Start: m.page.start, Name: m.name, SessionMs: int32(m.cfg.Session.Milliseconds()),
-		MaxRecords: int32(m.page.cfg.MaxRecords), MaxBytes: int32(m.page.cfg.MaxBytes), WaitMs: int32(maxPollWait.Milliseconds()), Encoding: malachiv1.Encoding_RAW,
-		FailOnGap: m.cfg.FailOnGap, WantAtTail: m.cfg.ExitAtEnd}
-	if m.cfg.ExitAtEnd && m.assigned.Coming == 0 {
-		req.WaitMs = 0
-		if m.empty > atOnce { // it waits for somebody else, such as who reads the other half of a merged range
-			req.WaitMs = 1000
-		}
-	}
-	// Each time that the group is told more costs its brokers a write. But others get their part of a range that was split only when it knows that the range is worked off.
-	if m.untold && !m.asked && m.told.cursor != "" && time.Since(m.birth)-m.toldAt < min(m.cfg.CommitEvery, time.Second) {
-		done = m.told
-	} else if m.untold {
-		m.told, m.toldAt = done, time.Since(m.birth)
-		m.untold = err != nil || done.cursor != m.read || len(done.done) > 0
-	}
-	if done.cursor != m.read || len(done.done) > 0 {
-		req.Worked, req.Delivered = done.cursor, done.delivered()
-	}
-	m.mu.Lock()
-	req.Member = m.id
-	m.mu.Unlock()
-	if req.Member == "" {
-		req.Cursor, req.Worked, req.Delivered = "", "", nil
-	}
-	out := make(chan polled, 1)
-	running.Go(func() {
-		var resp *malachiv1.PollResponse
-		err := m.call(ctx, req.Member, "poll", m.client.cfg.RequestTimeout+maxPollWait, func(ctx context.Context, s *server) (time.Duration, error) {
-			var err error
-			resp, err = s.groups.Poll(ctx, req)
-			return time.Duration(resp.GetAliveMs()) * time.Millisecond, err
-		})
-		if err == nil && req.Member == "" {
-			m.mu.Lock()
-			m.id = resp.GetMember()
-			m.mu.Unlock()
-		}
-		out <- polled{resp, err}
-	})
-	return out
-}
-
-const (
-	maxPollWait = 10 * time.Second
-	// atOnce is how many empty pages a member that looks for the end may get without a wait: those of its first calls, and where ranges follow each other.
-	atOnce = 5
-)
-
-// call makes a call as the member of an id, and notes until when it may go on. limit bounds one attempt.
-func (m *Member) call(ctx context.Context, id, op string, limit time.Duration, f func(context.Context, *server) (alive time.Duration, err error)) error {
-	err := m.client.retryFrom(ctx, nil, op, limit, func(ctx context.Context, s *server) error {
-		began := time.Now()
-		sent := began.Sub(m.birth)
-		alive, err := f(ctx, s)
-		m.mu.Lock()
-		defer m.mu.Unlock()
-		if err == nil {
-			m.alive, m.heard = max(m.alive, sent+alive), max(m.heard, sent)
-			if until := began.Round(0).Add(alive); until.After(m.until) {
-				m.until = until
-			}
-		}
-		return err
-	})
-	if isGone(err) {
-		m.mu.Lock()
-		m.ended = m.ended || m.id == id
-		m.mu.Unlock()
-	}
-	return err
-}
-
-// await gets the next page, and tells meanwhile what is worked off.
-func (m *Member) await(ctx context.Context, next <-chan polled) (*malachiv1.PollResponse, error) {
-	tell := time.NewTimer(m.cfg.CommitEvery - (time.Since(m.birth) - m.toldAt))
-	defer tell.Stop()
-	for {
-		select {
-		case p := <-next:
-			return p.PollResponse, p.err
-		case <-tell.C:
-			if m.untold {
-				_, _ = m.commit(ctx)
-			}
-			tell.Reset(m.cfg.CommitEvery)
-		}
-	}
-}
-
-// commit tells the group what is worked off, if there is something to tell.
-func (m *Member) commit(ctx context.Context) (told bool, err error) {
-	m.mu.Lock()
-	id := m.id
-	m.mu.Unlock()
-	done, err := m.worked()
-	if id == "" || done.cursor == "" || err != nil {
-		return false, err
-	}
-	m.told, m.toldAt = done, time.Since(m.birth)
-	err = m.call(ctx, id, "commit", m.client.cfg.RequestTimeout, func(ctx context.Context, s *server) (time.Duration, error) {
-		resp, err := s.groups.Commit(ctx, &malachiv1.CommitRequest{Topic: m.page.topic, Group: m.group, Member: id, Cursor: done.cursor, Delivered: done.delivered()})
-		return time.Duration(resp.GetAliveMs()) * time.Millisecond, err
-	})
-	m.untold = m.untold && err != nil
-	return err == nil, err
-}
-
-// Commit tells the group that everything is worked off that was yielded, the record in hand included. It returns when that is recorded. An error of reason MEMBER_GONE
-// says that the records were somebody else's already, and come there again.
-func (m *Member) Commit(ctx context.Context) error {
-	if m.left {
-		return &Error{Op: "commit", Code: connect.CodeFailedPrecondition, Reason: malachiv1.Reason_MEMBER_GONE, Message: "the member has left the group: what it had not committed comes to others"}
-	}
-	m.marked = m.here()
-	m.untold = m.untold || m.cfg.Commit == CommitAuto // the record in hand
-	_, err := m.commit(ctx)
-	return err
-}
-
-// Leave ends the member after its loop: others get its ranges at once. With CommitAuto it tells first what is worked off.
-func (m *Member) Leave(ctx context.Context) error {
-	m.mu.Lock()
-	id := m.id
-	m.id = ""
-	m.mu.Unlock()
-	if id == "" {
-		return nil
-	}
-	done, unwritten := m.worked()
-	here := m.here()
-	m.left = m.cfg.Commit == CommitManual && (here.cursor != done.cursor || !maps.Equal(here.done, done.done))
-	m.rejoin() // should the loop run again
-	err := m.call(ctx, id, "leave", m.client.cfg.RequestTimeout, func(ctx context.Context, s *server) (time.Duration, error) {
-		_, err := s.groups.Leave(ctx, &malachiv1.LeaveRequest{Topic: m.page.topic, Group: m.group, Member: id, Cursor: done.cursor, Delivered: done.delivered()})
-		return 0, err
-	})
-	if e, ok := errors.AsType[*Error](err); isGone(err) || ok && (e.Reason == malachiv1.Reason_GROUP_NOT_FOUND || e.Reason == malachiv1.Reason_TOPIC_NOT_FOUND) {
-		err = nil
-	}
-	return errors.Join(unwritten, err)
-}
-
-// keepAlive shows that the member lives while its loop works for long on what it has.
-func (m *Member) keepAlive(ctx context.Context) {
-	every := m.cfg.Session / 3
-	// A broker that does not answer must leave time to ask another one.
-	patience := min(m.client.cfg.RequestTimeout, max(m.cfg.Session/6, 500*time.Millisecond))
-	tick := time.NewTicker(every / 4)
-	defer tick.Stop()
-	for {
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
-			return
-		}
-		m.mu.Lock()
-		id, silent := m.id, time.Since(m.birth)-m.heard
-		m.mu.Unlock()
-		if id == "" || silent < every {
-			continue
-		}
-		_ = m.call(ctx, id, "heartbeat", patience, func(ctx context.Context, s *server) (time.Duration, error) {
-			resp, err := s.groups.Heartbeat(ctx, &malachiv1.HeartbeatRequest{Topic: m.page.topic, Group: m.group, Member: id})
-			return time.Duration(resp.GetAliveMs()) * time.Millisecond, err
-		})
-	}
+	return g, nil
 }

@@ -42,14 +42,14 @@ func (s *shared) once(t *testing.T, n int) {
 	}
 }
 
-func topicOf(t *testing.T, c *client.Client, ranges int) {
+func topicOf(t testing.TB, c *client.Client, ranges int) {
 	t.Helper()
 	if _, err := c.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: "orders", InitialRanges: int32(ranges)}); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func write(t *testing.T, c *client.Client, keys, from, to int) {
+func write(t testing.TB, c *client.Client, keys, from, to int) {
 	t.Helper()
 	var rs []client.Record
 	for i := from; i < to; i++ {
@@ -98,7 +98,10 @@ func TestMembersShareATopic(t *testing.T) {
 			defer close(ended)
 			for r, err := range m.Records(ctx) {
 				if err != nil {
-					if ctx.Err() == nil {
+					if ctx.Err() != nil { // the handler has finished its record all the same
+						err = m.Commit(t.Context())
+					}
+					if err != nil {
 						t.Error(err)
 					}
 					return

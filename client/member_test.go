@@ -257,6 +257,8 @@ func TestEndIsAwaitedInPeace(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	_, err = c.Admin().UpdateTopic(t.Context(), &v1.UpdateTopicRequest{Name: "orders", Ranges: new(int32(1))})
+	requireOK(t, err)
 	calls := &polls{at: make(chan time.Time, 1000)}
 	counted, err := client.New(client.Config{Servers: []string{s.URL()}, HTTPClient: &http.Client{Transport: calls}})
 	if err != nil {
@@ -267,12 +269,11 @@ func TestEndIsAwaitedInPeace(t *testing.T) {
 		if a.Coming == 0 {
 			return
 		}
-		if _, err := c.Groups().Poll(t.Context(), &v1.PollRequest{Topic: "orders", Group: "bills", Member: slow.GetMember()}); err != nil {
-			t.Error(err)
-		}
-		one := int32(1)
-		if _, err := c.Admin().UpdateTopic(t.Context(), &v1.UpdateTopicRequest{Name: "orders", Ranges: &one}); err != nil {
-			t.Error(err)
+		release := &v1.PollRequest{Topic: "orders", Group: "bills", Member: slow.GetMember()}
+		for range 2 { // the first call learns of the rebalance
+			resp, err := c.Groups().Poll(t.Context(), release)
+			requireOK(t, err)
+			release.Cursor = resp.GetPage().GetCursor()
 		}
 	}})
 	if err != nil {

@@ -87,7 +87,7 @@ func violations(all []pkg) (out []string) {
 	}
 	// The drivers of a bucket are known in one place only; all others know the contract.
 	drivers := []string{"tiering/objectstore/s3store", "tiering/objectstore/miniostore", "tiering/objectstore/dirstore"}
-	pure := []string{"storage", "storage/batch", "storage/frontier", "storage/group", "storage/producers", "storage/replication", "services/controlplane/metadata", "services/controlplane/root", "services/controlplane/voters", "services/placement", "tiering"}
+	pure := []string{"storage", "storage/batch", "storage/frontier", "storage/group", "storage/group/member", "storage/producers", "storage/replication", "services/controlplane/metadata", "services/controlplane/root", "services/controlplane/voters", "services/placement", "tiering"}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
 	// batch pools encoders; root has durations in its policy, and a test of its own forbids it the clock.
 	excused := map[string]string{"storage/batch": "sync", "services/controlplane/root": "time", "tiering": "time"}

@@ -2,8 +2,11 @@ package group
 
 import (
 	"errors"
+	"flag"
 	"fmt"
 	"maps"
+	"math/bits"
+	"os"
 	"slices"
 	"testing"
 
@@ -12,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
+	"github.com/malachilog/malachi/storage/group/member"
 )
 
 // The simulation runs the group's record, the places of its members and what finds the silent ones, as brokers do, among members that stall, die, return and answer
@@ -139,32 +143,18 @@ func (l *log) before(g *Group, key storage.Position) (n int) {
 	return n
 }
 
-// held is a record that a member has been sent and has not delivered yet.
-type held struct {
-	keyed
-	by    MemberID
-	since uint64 // when the member got its position
-}
-
-// member is a reader as it should be: it polls, delivers, and stops one session after it sent its last answered beat.
-type member struct {
-	id           MemberID
-	name         string
-	read, worked Place
-	hand         []held
-	beat         storage.Time
-	dead         bool
-}
-
 type world struct {
 	*rapid.T
 	log     *log
 	now     storage.Time
 	record  *Group   // as the last change has left it
 	past    []*Group // each state that a broker may still believe in
-	members []*member
+	members []*consumer
 	leaders [2]Silence
-	last    map[storage.Position]held // what was delivered last of each key
+	durable map[storage.Position]int // how many records of each key the applications have stored
+	cursors map[string]Place
+	delayed []func() bool // requests that are still in the network
+	calm    bool          // no faults are injected
 	next    byte
 	owners  map[uint64]string // who had what in a generation
 
@@ -175,7 +165,9 @@ type world struct {
 }
 
 func newWorld(t *rapid.T) *world {
-	w := &world{T: t, log: &log{given: map[storage.Position]int{}}, last: map[storage.Position]held{}, owners: map[uint64]string{}}
+	w := &world{T: t, log: &log{given: map[storage.Position]int{}}, owners: map[uint64]string{}}
+	w.durable = map[storage.Position]int{}
+	w.cursors = map[string]Place{}
 	w.log.add(storage.Slice{})
 	w.manifest = w.log.ended()
 	return w
@@ -189,6 +181,11 @@ func (w *world) apply(c Change) error {
 	f := Part(g, func(*Position) bool { return true })
 	if err := errors.Join(f.Check(), f.Fit(w.log)); err != nil {
 		w.Fatalf("after %+v the group stands at %+v: %v", c, g.Positions, err)
+	}
+	for key := range w.log.given {
+		if n := w.log.before(g, key); n > w.durable[key] {
+			w.Fatalf("key %x: %d records are committed, and only %d are stored", key, n, w.durable[key])
+		}
 	}
 	w.assigned(g)
 	w.record = g
@@ -221,20 +218,26 @@ func (w *world) assigned(g *Group) {
 	}
 }
 
-func (w *world) join(name string) *member {
+func (w *world) join(name string) {
 	w.next++
-	m := &member{id: MemberID{w.next}, name: name, beat: w.now}
+	cfg := member.Config{Session: session, CommitEvery: 2 * second}
+	cfg.Manual = w.drawFault("manual", 4)
+	cfg.CanFlush = w.drawFault("buffered", 2)
+	if w.drawFault("work timeout", 2) {
+		cfg.WorkTimeout = 10 * second
+	}
+	m := &consumer{State: member.New(cfg), cfg: cfg, id: MemberID{w.next}, name: name, next: map[storage.Position]int{}}
 	start := frontier.Begin(topicUID, []frontier.Range{w.log.ranges[0].Range})
 	if err := w.apply(Change{Kind: Join, Member: m.id, Name: name, SessionMS: uint32(session / 1e6), Start: start.Positions}); err != nil {
 		w.Fatal(err)
 	}
-	m.read = Place{Member: m.id}
-	m.worked = m.read
+	m.request = m.StartPoll()
+	m.response = w.servePoll(m.id, m.request, 0)
+	m.Join(m.id.String(), m.response.Cursor, w.readClock())
 	for _, o := range w.members { // a name is taken again by who was started anew
 		o.dead = o.dead || name != "" && o.name == name
 	}
 	w.members = append(w.members, m)
-	return m
 }
 
 // restore loses the cluster and everybody who reads there, and brings back what the bucket has.
@@ -247,12 +250,11 @@ func (w *world) restore() {
 		stood[key] = w.log.before(w.saved, key)
 	}
 	came := w.log.restore(w.manifest, func(records int) int { return rapid.IntRange(0, records).Draw(w.T, "uploaded") })
-	w.last, w.owed = map[storage.Position]held{}, map[storage.Position]bool{}
+	w.delayed = nil
+	w.durable, w.owed = map[storage.Position]int{}, map[storage.Position]bool{}
 	for key, n := range stood {
 		w.owed[key] = n > came[key]
-		if n = min(n, came[key]); n > 0 {
-			w.last[key] = held{keyed: keyed{key, n - 1}}
-		}
+		w.durable[key] = min(n, came[key])
 	}
 	w.members, w.past, w.leaders, w.owners = nil, nil, [2]Silence{}, map[uint64]string{}
 	start := Part(w.saved, func(*Position) bool { return true })
@@ -274,78 +276,6 @@ func (w *world) tell(f *frontier.Frontier) (told []storage.Slice) {
 	return told
 }
 
-// poll is one call of a member, sent at some time, with up to budget records. Its answer may be lost.
-func (w *world) poll(m *member, budget int, sent storage.Time, lost bool) {
-	stand := Stand(w.record, m.read, m.worked, w.log)
-	switch err := w.apply(Change{Kind: Act, Member: m.id, Worked: stand.Worked, Generation: w.record.Generation}); {
-	case errors.Is(err, ErrNoMember):
-		if !lost {
-			m.dead, m.hand = true, nil
-		}
-		return
-	case err != nil:
-		w.Fatalf("poll: %v", err)
-	}
-	g := w.record
-	stand = Stand(g, m.read, m.worked, w.log)
-	f := stand.Read
-	told := w.tell(&f)
-	if len(told) > 0 {
-		budget = 0
-	}
-	var hand []held
-	for i := range f.Positions {
-		p := &f.Positions[i]
-		since := uint64(0)
-		for _, r := range g.Positions {
-			if r.Slice.Meets(p.Slice) {
-				since = max(since, r.Since)
-			}
-		}
-		for r := w.log.ranges[p.Range.Seq]; budget > 0 && int(p.Offset) < len(r.records); budget-- {
-			hand = append(hand, held{r.records[p.Offset], m.id, since})
-			p.Offset++
-		}
-	}
-	f.Resolve(w.log)
-	if lost {
-		return
-	}
-	m.read = stand.Place(g, m.id, f)
-	m.hand = append(m.hand, hand...)
-	for key := range w.owed {
-		if slices.ContainsFunc(told, func(s storage.Slice) bool { return s.Holds(key) }) {
-			delete(w.owed, key)
-		}
-	}
-	m.beat = max(m.beat, sent)
-}
-
-// deliver gives records in hand to the application. What it has worked off is known page by page.
-func (w *world) deliver(m *member, n int) {
-	for ; n > 0 && len(m.hand) > 0 && w.now < m.beat+session; n-- {
-		r := m.hand[0]
-		m.hand = m.hand[1:]
-		last, seen := w.last[r.key]
-		switch {
-		case w.owed[r.key]:
-			w.Fatalf("key %x: %+v, and nobody was told that others before it are lost", r.key, r)
-		case seen && r.by != last.by && r.since <= last.since:
-			w.Fatalf("key %x: %+v after another owner has delivered %+v", r.key, r, last)
-		case seen && r.by == last.by && r.n != last.n+1, !seen && r.n != 0:
-			w.Fatalf("key %x: %+v after %+v", r.key, r, last)
-		case seen && r.n > last.n+1:
-			w.Fatalf("key %x: %+v after %+v: some are lost", r.key, r, last)
-		case r.n < w.log.before(w.record, r.key):
-			w.Fatalf("key %x: %+v again, and %d are worked off", r.key, r, w.log.before(w.record, r.key))
-		}
-		w.last[r.key] = r
-	}
-	if len(m.hand) == 0 {
-		m.worked = m.read
-	}
-}
-
 // evict lets one of the leaders look, which may believe in an old record.
 func (w *world) evict(leader, behind int) {
 	if len(w.past) == 0 {
@@ -361,11 +291,10 @@ func (w *world) evict(leader, behind int) {
 }
 
 // all lets everybody but one go on.
-func (w *world) all(but *member, budget, deliver int) {
+func (w *world) all(but *consumer, steps int) {
 	for _, m := range w.members {
 		if m != but {
-			w.poll(m, budget, w.now, false)
-			w.deliver(m, deliver)
+			w.runSteps(m, steps)
 		}
 	}
 }
@@ -373,7 +302,7 @@ func (w *world) all(but *member, budget, deliver int) {
 func (w *world) step(keys []storage.Position) {
 	w.now += storage.Time(rapid.SampledFrom([]int{0, 0, 1, 3, 9, 33}).Draw(w.T, "seconds")) * second
 	r := w.log.ranges[rapid.IntRange(0, len(w.log.ranges)-1).Draw(w.T, "range")]
-	var m *member
+	var m *consumer
 	if len(w.members) > 0 {
 		m = w.members[rapid.IntRange(0, len(w.members)-1).Draw(w.T, "member")]
 	}
@@ -385,7 +314,7 @@ func (w *world) step(keys []storage.Position) {
 		w.saved = w.record
 	case what == -1:
 		for range rapid.IntRange(0, 3).Draw(w.T, "pages") { // so that there is something to lose
-			w.all(nil, 9, 9)
+			w.all(nil, 20)
 			w.saved = w.record
 		}
 		w.restore()
@@ -406,37 +335,42 @@ func (w *world) step(keys []storage.Position) {
 	case what == 8:
 		m.dead = true
 	case what == 9:
-		w.deliver(m, len(m.hand))
-		err := w.apply(Change{Kind: Leave, Member: m.id, Worked: Stand(w.record, m.read, m.worked, w.log).Worked, Generation: w.record.Generation})
-		if err != nil && !errors.Is(err, ErrNoMember) {
-			w.Fatal(err)
-		}
+		w.serveCommit(Leave, m.id, m.BuildRequest().Commit)
 		m.dead = true
 	case what == 10: // a leader that was away between two looks
 		leader := rapid.IntRange(0, 1).Draw(w.T, "leader")
 		w.evict(leader, 0)
 		w.now += session + moment + second
-		w.poll(m, 2, w.now, false)
+		w.sendHeartbeat(m)
 		w.evict(leader, 1)
 	case what == 11: // all others go on at once
-		w.all(m, 9, 2)
-	case what < 16:
-		late := storage.Time(rapid.IntRange(0, 5).Draw(w.T, "late")) * second
-		sent := w.now
-		w.now += late
-		w.poll(m, rapid.IntRange(0, 4).Draw(w.T, "budget"), sent, rapid.IntRange(0, 4).Draw(w.T, "lost") == 0)
+		w.all(m, 10)
+	case what == 12:
+		w.sendHeartbeat(m)
 	default:
-		w.deliver(m, rapid.IntRange(1, 3).Draw(w.T, "records"))
+		w.runSteps(m, rapid.IntRange(1, 12).Draw(w.T, "steps"))
 	}
-	w.members = slices.DeleteFunc(w.members, func(m *member) bool { return m.dead })
+	if len(w.delayed) > 0 && w.drawFault("delayed requests arrive", 3) {
+		for _, serve := range w.delayed {
+			serve()
+		}
+		w.delayed = nil
+	}
+	w.members = slices.DeleteFunc(w.members, func(m *consumer) bool { return m.dead })
 }
 
 // TestOneOwner: no range has two readers, each key comes in order, nothing is skipped, what was worked off never comes again, and whoever is left gets all.
 func TestOneOwner(t *testing.T) {
-	inv.Covers(t, "INV-G1", "INV-G3", "INV-G4", "INV-G5", "INV-G8", "INV-G9", "INV-G11")
+	inv.Covers(t, "INV-G1", "INV-G3", "INV-G4", "INV-G5", "INV-G8", "INV-G9", "INV-G11", "INV-G12")
 	rounds := 20 // of 100 histories each: some faults need many
 	if testing.Short() {
 		rounds = 1
+	}
+	if os.Getenv("MALACHI_MUTATE") != "" { // a failure is expected, so it is neither minimized nor saved
+		if err := errors.Join(flag.Set("rapid.shrinktime", "0"), flag.Set("rapid.nofailfile", "true")); err != nil {
+			t.Fatal(err)
+		}
+		rounds *= 20
 	}
 	for range rounds {
 		rapid.Check(t, history)
@@ -447,10 +381,13 @@ func history(t *rapid.T) {
 	w := newWorld(t)
 	keys := make([]storage.Position, 6)
 	for i := range keys {
-		keys[i] = storage.Position(rapid.Uint64().Draw(t, "position"))
+		keys[i] = storage.Position(bits.Reverse64(rapid.Uint64().Draw(t, "position"))) // rapid prefers small numbers
 	}
 	for _, r := range slices.Clone(w.log.ranges[:rapid.IntRange(0, 1).Draw(t, "ranges")]) {
 		w.log.split(r)
+	}
+	for _, k := range slices.Repeat(keys, rapid.IntRange(0, 3).Draw(t, "backlog")) {
+		w.log.append(k)
 	}
 	for range rapid.IntRange(1, 120).Draw(t, "steps") {
 		w.step(keys)
@@ -460,23 +397,26 @@ func history(t *rapid.T) {
 
 // settle lets the members that are left, or a new one, read everything.
 func (w *world) settle() {
-	if len(w.members) == 0 {
-		w.join("")
-	}
+	w.calm = true
 	for range 200 {
+		if w.members = slices.DeleteFunc(w.members, func(m *consumer) bool { return m.dead }); len(w.members) == 0 {
+			w.join("")
+		}
 		w.now += 5 * second
 		w.evict(0, 0)
+		w.all(nil, 20)
 		for _, m := range w.members {
-			w.deliver(m, len(m.hand))
-			if w.poll(m, 3, w.now, false); m.dead {
-				*m = *w.join("")
-				w.members = w.members[:len(w.members)-1]
+			if m.cfg.Manual {
+				w.commitExplicitly(m)
 			}
 		}
-	}
-	for key, n := range w.log.given {
-		if last, seen := w.last[key]; !seen || last.n+1 != n {
-			w.Fatalf("key %x: %+v of %d records came last; the group stands at %+v", key, last, n, w.record.Positions)
+		done := true
+		for key, n := range w.log.given {
+			done = done && w.log.before(w.record, key) == n
+		}
+		if done && !slices.ContainsFunc(w.record.Positions, func(p Position) bool { return !p.Next.IsZero() }) {
+			return
 		}
 	}
+	w.Fatalf("%v of %v records are stored; the group is stuck at %+v", w.durable, w.log.given, w.record.Positions)
 }

@@ -1,0 +1,241 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"connectrpc.com/connect/v2"
+
+	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group/member"
+)
+
+// errLoopDone ends a groupLoop that has nothing more to yield.
+var errLoopDone = errors.New("the loop is done")
+
+// groupLoop is one call of Member.Records. It performs the steps that the state
+// machine chooses, on the application's goroutine.
+type groupLoop struct {
+	*Member
+	yield      func(Record, error) bool
+	background sync.WaitGroup
+	page       *pageReader
+	poll       chan pollResult // receives one result; nil without a Poll
+	cancelPoll context.CancelFunc
+	idlePolls  int // consecutive polls that did not move the cursor
+}
+
+type pollResult struct {
+	req  member.Request
+	resp *malachiv1.PollResponse
+	err  error
+}
+
+func (l *groupLoop) run(ctx context.Context) {
+	defer l.background.Wait()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer l.client.onClose(func() { cancel(ErrClosed) })()
+	defer cancel(nil)
+	l.dropped = false
+	l.current.Load().updateState((*member.State).Resume)
+	l.background.Go(func() {
+		for pause.For(ctx, min(l.cfg.Session/12, 250*time.Millisecond)) == nil {
+			l.current.Load().maintainSession(ctx)
+		}
+	})
+	err := l.prepareReading(ctx)
+	for err == nil {
+		if ctx.Err() != nil {
+			err = context.Cause(ctx)
+			break
+		}
+		err = l.performStep(ctx, l.current.Load())
+	}
+	if !errors.Is(err, errLoopDone) {
+		l.yield(Record{}, err)
+	}
+}
+
+// prepareReading resolves the start and the end of the iteration.
+func (l *groupLoop) prepareReading(ctx context.Context) error {
+	if err := l.reader.findEnd(ctx); err != nil {
+		return err
+	}
+	if err := l.client.discoverBrokers(ctx, l.reader.topic); err != nil || l.reader.cursor == "" {
+		return err
+	}
+	// A join takes no cursor, so a reset creates the group. If it is refused,
+	// another member has created the group first.
+	err := l.client.retry(ctx, "create group", l.client.cfg.RequestTimeout, func(ctx context.Context, _ *server) error {
+		_, err := l.describeGroup(ctx)
+		if hasReason(err, malachiv1.Reason_GROUP_NOT_FOUND) {
+			_, err = l.client.ResetGroup(ctx, l.reader.topic, l.group, GroupReset{To: l.cfg.From})
+		}
+		return err
+	})
+	if err != nil && !hasReason(err, malachiv1.Reason_GROUP_HAS_MEMBERS) {
+		return err
+	}
+	l.reader.cursor = ""
+	return nil
+}
+
+func (l *groupLoop) performStep(ctx context.Context, m *membership) error {
+	var err error
+	switch queryState(m, func(s *member.State) member.Step { return s.Next(m.readClock()) }) {
+	case member.Deliver:
+		return l.deliverItem(ctx, m)
+	case member.Poll:
+		l.startPoll(ctx, m)
+	case member.Wait:
+		err = l.awaitPage(m)
+	case member.Flush:
+		err = keepIfLast(m, l.flushOutput(m))
+	case member.Commit:
+		err = keepIfLast(m, m.sendCommit(ctx))
+	case member.Heartbeat:
+		err = m.sendHeartbeat(ctx)
+	case member.Rewind:
+		l.rewindPosition(m)
+	case member.Abandon:
+		l.dropPoll()
+		l.beginAnew(ctx, m)
+	case member.Rejoin:
+		l.dropPoll()
+		return l.rejoinGroup(ctx, m)
+	case member.Stop:
+		l.reader.end = "" // the next iteration has an end of its own
+		return errLoopDone
+	}
+	if queryState(m, (*member.State).Lost) != nil { // the next step handles it
+		return nil
+	}
+	return err
+}
+
+// keepIfLast drops the error of a step that will be retried.
+func keepIfLast(m *membership, err error) error {
+	if queryState(m, (*member.State).AtEnd) {
+		return err
+	}
+	return nil
+}
+
+func (l *groupLoop) deliverItem(ctx context.Context, m *membership) error {
+	p := l.page
+	if !p.readItem() {
+		m.updateState((*member.State).FinishPage)
+		return nil
+	}
+	l.dropped = false
+	m.updateState(func(s *member.State) { s.MarkDelivered(member.Item{Slice: p.header.Slice, End: p.end}) })
+	outcome := member.Failed // stays so if yield panics
+	defer m.updateState(func(s *member.State) { s.EndDelivery(outcome) })
+	if l.yield(p.record, p.err) {
+		if ctx.Err() == nil {
+			outcome = member.Finished
+			return nil
+		}
+		// The cancellation may have interrupted the handler. If it did not, the
+		// application can still commit the record when it receives this error.
+		l.yield(Record{}, context.Cause(ctx))
+	}
+	if p.err == nil {
+		outcome = member.Stopped
+	}
+	return errLoopDone
+}
+
+func (l *groupLoop) startPoll(ctx context.Context, m *membership) {
+	l.dropPoll()
+	from := queryState(m, (*member.State).StartPoll)
+	cfg := l.reader.cfg
+	req := &malachiv1.PollRequest{
+		Topic: m.topic, Group: m.group, Member: from.Member, Cursor: from.Cursor, End: l.reader.end,
+		Start: l.reader.start, Name: l.name, SessionMs: int32(m.session.Milliseconds()),
+		MaxRecords: int32(cfg.MaxRecords), MaxBytes: int32(cfg.MaxBytes), Encoding: malachiv1.Encoding_RAW,
+		FailOnGap: cfg.FailOnGap, WantAtTail: cfg.ExitAtEnd,
+		Worked: from.Commit.Cursor, Delivered: encodeProgress(from.Commit.Offsets), Fetched: from.Commit.Fetched,
+	}
+	var delay time.Duration
+	if cfg.ExitAtEnd { // it only repeats a poll while it waits for other members
+		delay = min(time.Duration(l.idlePolls)*100*time.Millisecond, time.Second)
+	} else {
+		req.WaitMs = int32(min(maxPollWait, m.session/3).Milliseconds())
+	}
+	ctx, l.cancelPoll = context.WithCancel(ctx)
+	result := make(chan pollResult, 1)
+	l.poll = result
+	l.background.Go(func() {
+		_ = pause.For(ctx, delay) // sendPoll reports a cancellation
+		resp, err := m.sendPoll(ctx, req)
+		result <- pollResult{from, resp, err}
+	})
+}
+
+// dropPoll cancels the Poll in flight, if any, and discards its page.
+func (l *groupLoop) dropPoll() {
+	if l.poll != nil {
+		l.cancelPoll()
+		<-l.poll
+		l.poll = nil
+	}
+}
+
+func (l *groupLoop) awaitPage(m *membership) error {
+	limit := queryState(m, func(s *member.State) storage.Time { return s.WaitLimit(m.readClock()) })
+	var p pollResult
+	select {
+	case p = <-l.poll:
+	case <-time.After(time.Duration(limit)):
+		return nil
+	}
+	l.cancelPoll()
+	l.poll = nil
+	if p.err != nil {
+		return p.err
+	}
+	if l.cfg.Until != (Start{}) && !p.resp.GetEndApplied() {
+		const text = "this broker cannot stop a consumer group at a position: upgrade the brokers"
+		return &Error{Op: "poll", Code: connect.CodeUnimplemented, Message: text}
+	}
+	page := p.resp.GetPage()
+	if l.idlePolls++; page.GetCursor() != p.req.Cursor {
+		l.idlePolls = 0
+	}
+	l.reportAssignment(p.resp.GetAssignment())
+	l.page = l.reader.openPage(page)
+	m.updateState(func(s *member.State) {
+		s.AcceptPage(p.req, member.Page{
+			Cursor: page.GetCursor(), HasRecords: len(page.GetBatches()) > 0, HasGaps: len(page.GetGaps()) > 0,
+			SplitPending: p.resp.GetSplitPending(), Last: page.GetAtTail() && l.assigned.Coming == 0,
+		})
+	})
+	return nil
+}
+
+// rejoinGroup replaces a lost membership, unless the loss is final.
+func (l *groupLoop) rejoinGroup(ctx context.Context, m *membership) error {
+	cause := queryState(m, (*member.State).Lost)
+	l.reportLoss(cause)
+	switch {
+	case errors.Is(cause, ErrWorkTimeout):
+		_ = m.sendLeave(ctx) // the first attempt may still be in flight, and a join would void its commit
+	case !hasReason(cause, malachiv1.Reason_MEMBER_GONE):
+		return cause
+	case l.cfg.Name != "": // joining would evict the other program, which would do the same
+		g, _ := l.describeGroup(ctx)
+		if slices.ContainsFunc(g.GetMembers(), func(o *malachiv1.GroupMemberInfo) bool { return o.GetName() == l.name }) {
+			return fmt.Errorf("another consumer has joined group %s under the name %s and replaced this one: %w",
+				l.group, l.name, cause)
+		}
+	}
+	l.resetMembership()
+	return nil
+}

@@ -1,0 +1,167 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group/member"
+)
+
+const maxPollWait = 10 * time.Second
+
+// membership makes the calls of one member id and feeds the responses to its
+// state machine. Every join gets a new one, so a late response cannot affect a
+// later membership. It is safe for concurrent use.
+type membership struct {
+	client       *Client
+	topic, group string
+	session      time.Duration
+	epoch        time.Time
+	server       atomic.Pointer[server] // the last broker that responded
+	pollInFlight atomic.Bool
+
+	mu    sync.Mutex
+	state *member.State
+}
+
+func (m *membership) readClock() member.Clock {
+	now := time.Now()
+	return member.Clock{Monotonic: storage.Time(now.Sub(m.epoch)), Wall: storage.Time(now.UnixNano())}
+}
+
+// updateState calls f with the state locked.
+func (m *membership) updateState(f func(*member.State)) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	f(m.state)
+}
+
+// queryState is updateState with a result.
+func queryState[T any](m *membership, f func(*member.State) T) T {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return f(m.state)
+}
+
+// groupResponse is a response that renews the lease.
+type groupResponse interface {
+	GetAliveMs() int32
+	GetAssignment() *malachiv1.Assignment
+}
+
+// callGroup makes a call with retries. limit bounds one attempt.
+func (m *membership) callGroup(ctx context.Context, op string, limit time.Duration,
+	call func(context.Context, *server) (groupResponse, error),
+) error {
+	err := m.client.retryFrom(ctx, m.server.Load(), op, limit, func(ctx context.Context, s *server) error {
+		sent := m.readClock()
+		resp, err := call(ctx, s)
+		if err != nil {
+			m.server.CompareAndSwap(s, nil)
+			return err
+		}
+		m.server.Store(s)
+		a := resp.GetAssignment()
+		m.updateState(func(s *member.State) {
+			s.Renew(sent, storage.Time(resp.GetAliveMs())*storage.Time(time.Millisecond), member.Assignment{
+				Version: a.GetVersion(), Generation: a.GetGeneration(), CommitWanted: a.GetCommitWanted(),
+				Revoked: slices.ContainsFunc(a.GetRanges(), (*malachiv1.AssignedRange).GetLeaving),
+			})
+		})
+		return nil
+	})
+	if endsMembership(err) && queryState(m, (*member.State).ID) != "" {
+		m.updateState(func(s *member.State) { s.MarkLost(err) })
+	}
+	return err
+}
+
+func hasReason(err error, reasons ...malachiv1.Reason) bool {
+	e, ok := errors.AsType[*Error](err)
+	return ok && slices.Contains(reasons, e.Reason)
+}
+
+func endsMembership(err error) bool {
+	return hasReason(err,
+		malachiv1.Reason_MEMBER_GONE, malachiv1.Reason_GROUP_NOT_FOUND, malachiv1.Reason_TOPIC_NOT_FOUND)
+}
+
+func (m *membership) sendPoll(ctx context.Context, req *malachiv1.PollRequest) (*malachiv1.PollResponse, error) {
+	m.pollInFlight.Store(true)
+	defer m.pollInFlight.Store(false)
+	var resp *malachiv1.PollResponse
+	limit := m.client.cfg.RequestTimeout + time.Duration(req.GetWaitMs())*time.Millisecond
+	err := m.callGroup(ctx, "poll", limit, func(ctx context.Context, s *server) (_ groupResponse, err error) {
+		resp, err = s.groups.Poll(ctx, req)
+		return resp, err
+	})
+	if err == nil && req.GetMember() == "" {
+		m.updateState(func(s *member.State) { s.Join(resp.GetMember(), resp.GetPage().GetCursor(), m.readClock()) })
+	}
+	return resp, err
+}
+
+func (m *membership) sendHeartbeat(ctx context.Context) error {
+	req := &malachiv1.HeartbeatRequest{Topic: m.topic, Group: m.group, Member: queryState(m, (*member.State).ID)}
+	// A broker that hangs must leave time to try another one within the session.
+	limit := min(m.client.cfg.RequestTimeout, max(m.session/6, 500*time.Millisecond))
+	return m.callGroup(ctx, "heartbeat", limit, func(ctx context.Context, s *server) (groupResponse, error) {
+		return s.groups.Heartbeat(ctx, req)
+	})
+}
+
+// confirmLease returns nil only if the member still owns its ranges.
+func (m *membership) confirmLease(ctx context.Context) error {
+	for !queryState(m, func(s *member.State) bool { return s.HoldsLease(m.readClock()) }) {
+		if err := queryState(m, (*member.State).Lost); err != nil {
+			return err
+		}
+		if err := m.sendHeartbeat(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (m *membership) sendCommit(ctx context.Context) error {
+	req := queryState(m, (*member.State).BuildRequest)
+	limit := m.client.cfg.RequestTimeout
+	err := m.callGroup(ctx, "commit", limit, func(ctx context.Context, s *server) (groupResponse, error) {
+		return s.groups.Commit(ctx, &malachiv1.CommitRequest{
+			Topic: m.topic, Group: m.group, Member: req.Member,
+			Cursor: req.Commit.Cursor, Delivered: encodeProgress(req.Commit.Offsets), Fetched: req.Commit.Fetched,
+		})
+	})
+	m.updateState(func(s *member.State) { s.EndCommit(m.readClock(), req, err) })
+	return err
+}
+
+func (m *membership) sendLeave(ctx context.Context) error {
+	req := queryState(m, (*member.State).BuildRequest)
+	limit := m.client.cfg.RequestTimeout
+	return m.client.retryFrom(ctx, m.server.Load(), "leave", limit, func(ctx context.Context, s *server) error {
+		_, err := s.groups.Leave(ctx, &malachiv1.LeaveRequest{
+			Topic: m.topic, Group: m.group, Member: req.Member,
+			Cursor: req.Commit.Cursor, Delivered: encodeProgress(req.Commit.Offsets), Fetched: req.Commit.Fetched,
+		})
+		return err
+	})
+}
+
+// maintainSession sends a heartbeat if one is due, or leaves the group if the
+// application has exceeded WorkTimeout. If either fails, the session expires.
+func (m *membership) maintainSession(ctx context.Context) {
+	now := m.readClock()
+	switch {
+	case queryState(m, func(s *member.State) bool { return s.ExpireWork(now, ErrWorkTimeout) }):
+		_ = m.sendLeave(ctx)
+	case queryState(m, func(s *member.State) bool { return s.NeedsHeartbeat(now, m.pollInFlight.Load()) }):
+		_ = m.sendHeartbeat(ctx)
+	}
+}

@@ -1,0 +1,103 @@
+package client
+
+import (
+	"time"
+
+	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+)
+
+// pageReader decodes the records of a page one at a time.
+type pageReader struct {
+	topic   string
+	ids     bool
+	batches []*malachiv1.RawBatch // not opened yet
+
+	header  batch.Header
+	decoder *batch.Decoder // one per batch, so that records stay valid; nil between batches
+	names   *batch.Identities
+	raw     batch.Record
+	from    storage.Offset // the batch's first record that belongs to the page
+
+	// The current item is a record or a *BatchError. end is the offset after it
+	// in the range of header.Slice, or 0 if the batch's header is damaged.
+	record Record
+	err    error
+	end    storage.Offset
+}
+
+func (c *Consumer) openPage(page *malachiv1.FetchResponse) *pageReader {
+	for _, g := range page.GetGaps() {
+		c.tell(g)
+	}
+	return &pageReader{topic: c.topic, ids: c.cfg.IDs, batches: page.GetBatches()}
+}
+
+// readItem moves to the next item and reports whether there is one.
+func (p *pageReader) readItem() bool {
+	for p.err = nil; p.err == nil; {
+		switch {
+		case p.decoder == nil && len(p.batches) == 0:
+			return false
+		case p.decoder == nil:
+			p.openBatch()
+		case !p.decoder.Next(&p.raw):
+			p.closeBatch(p.decoder.Err())
+		default:
+			id := ""
+			if p.ids {
+				id = p.names.Next(&p.raw)
+			}
+			if p.end++; p.end > p.from {
+				p.record = toRecord(&p.raw, time.Unix(0, int64(p.header.AppendTime)))
+				p.record.ID = id
+				return true
+			}
+		}
+	}
+	return true
+}
+
+func (p *pageReader) openBatch() {
+	b := p.batches[0]
+	p.batches = p.batches[1:]
+	var err error
+	if p.header, err = batch.ParseHeader(b.GetData()); err != nil {
+		p.header = batch.Header{}
+		p.closeBatch(err)
+		return
+	}
+	p.end = p.header.Base
+	p.from = p.header.Base + storage.Offset(max(b.GetSkipRecords(), 0))
+	if p.header.Kind != batch.KindData || !p.header.End().Holds(p.from) {
+		return
+	}
+	p.decoder = new(batch.Decoder)
+	if _, err := p.decoder.Open(b.GetData()); err != nil {
+		p.closeBatch(err)
+	} else if p.ids {
+		p.names = batch.NewIdentities(&p.header)
+	}
+}
+
+// closeBatch makes damage, if any, the item that stands for the rest of the batch.
+func (p *pageReader) closeBatch(damage error) {
+	p.decoder = nil
+	if damage != nil {
+		p.record = Record{}
+		p.err = &BatchError{Topic: p.topic, Base: p.header.Base, Records: p.header.Records, Err: damage}
+		p.end = p.header.End().Next()
+	}
+}
+
+func toRecord(r *batch.Record, appended time.Time) Record {
+	out := Record{Key: r.Key, Value: r.Value, Time: time.Unix(0, int64(r.Time)), AppendTime: appended}
+	if len(r.Headers) > 0 {
+		out.Headers = make([]Header, len(r.Headers)) // the decoder reuses its own
+		for i, h := range r.Headers {
+			out.Headers[i] = Header{Key: string(h.Key), Value: h.Value}
+		}
+	}
+	return out
+}

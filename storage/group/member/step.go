@@ -1,0 +1,132 @@
+package member
+
+import "github.com/malachilog/malachi/storage"
+
+// retryDelay is the pause after a failed flush or commit.
+const retryDelay = storage.Time(1e9)
+
+// Step is what the driver must do next.
+type Step int
+
+const (
+	// Deliver the page's next item with MarkDelivered and EndDelivery, or call FinishPage.
+	Deliver Step = iota
+	// Poll in the background with the request of StartPoll.
+	Poll
+	// Wait for that Poll, at most for WaitLimit, and call AcceptPage.
+	Wait
+	// Flush the application's output and call EndFlush.
+	Flush
+	// Commit with the request of BuildRequest and call EndCommit.
+	Commit
+	// Heartbeat to learn whether the membership has outlived its lease.
+	Heartbeat
+	// Rewind by calling State.Rewind.
+	Rewind
+	// Abandon is Rewind for an application that has kept other members waiting
+	// for its commit for a whole session.
+	Abandon
+	// Rejoin with a new State, after notifying the application of the loss.
+	Rejoin
+	// Stop the loop: everything is read and, unless Manual, committed.
+	Stop
+)
+
+// schedule says when to commit and when to release ranges.
+type schedule struct {
+	lastCommit  storage.Time
+	commitDelay storage.Time
+	urgent      bool   // commit without waiting for commitDelay
+	released    uint64 // the member holds no record of a range revoked in this generation
+	blocking    bool   // other members have been waiting for a flush since blockStart
+	blockStart  storage.Time
+}
+
+// Next returns the next step. It must not be called during a delivery.
+func (s *State) Next(now Clock) Step {
+	blocking := s.unflushed && s.assignment.CommitWanted
+	if blocking && !s.blocking {
+		s.blockStart = now.Monotonic
+	}
+	s.blocking = blocking
+	step := s.chooseStep(now)
+	s.working = step == Deliver || step == Flush
+	s.workStart = now.Monotonic
+	if step == Deliver || step == Wait { // an urgent commit would have come first
+		s.urgent = false
+	}
+	return step
+}
+
+func (s *State) chooseStep(now Clock) Step {
+	due := s.urgent || s.atEnd || now.Monotonic-s.lastCommit >= s.commitDelay
+	switch {
+	case s.lost != nil:
+		return Rejoin
+	case s.id != "" && !s.HoldsLease(now):
+		return Heartbeat
+	case s.unflushed && (due && !s.cfg.Manual || s.urgent && s.cfg.CanFlush):
+		return Flush
+	case due && s.committed < s.serial:
+		return Commit
+	case s.atEnd:
+		return Stop
+	case s.resuming || s.canRelease():
+		return Rewind
+	case s.mustAbandon(now):
+		return Abandon
+	case !s.polling:
+		return Poll
+	case s.inPage:
+		return Deliver
+	}
+	return Wait
+}
+
+// canRelease reports whether only undelivered records keep a revoked range here.
+func (s *State) canRelease() bool {
+	return s.assignment.Revoked && s.released != s.assignment.Generation && !s.unflushed && (s.inPage || s.polling)
+}
+
+func (s *State) mustAbandon(now Clock) bool {
+	overdue := s.blocking && now.Monotonic-s.blockStart > s.cfg.Session
+	// Before a merge, the others need the rest of the page processed anyway.
+	return overdue && s.cfg.Manual && !s.cfg.CanFlush && (s.assignment.Revoked || !s.inPage)
+}
+
+// WaitLimit is how long a Wait step may last.
+func (s *State) WaitLimit(now Clock) storage.Time {
+	if s.unflushed && !s.cfg.Manual || s.committed < s.serial {
+		return min(s.commitDelay-(now.Monotonic-s.lastCommit), retryDelay)
+	}
+	return retryDelay
+}
+
+// AtEnd reports whether the last page was read. The driver must then end the
+// loop with the error of a failed flush or commit.
+func (s *State) AtEnd() bool { return s.atEnd }
+
+// EndFlush records the result of a flush.
+func (s *State) EndFlush(now Clock, err error) {
+	if err != nil {
+		s.postponeCommit(now, retryDelay)
+		return
+	}
+	s.MarkFlushed()
+}
+
+// EndCommit records the result of a Commit call.
+func (s *State) EndCommit(now Clock, req Request, err error) {
+	if err != nil {
+		s.postponeCommit(now, retryDelay)
+		return
+	}
+	s.committed = max(s.committed, req.serial)
+	s.postponeCommit(now, s.cfg.CommitEvery)
+}
+
+func (s *State) postponeCommit(now Clock, delay storage.Time) {
+	s.lastCommit = now.Monotonic
+	s.commitDelay = delay
+	s.urgent = false
+}

@@ -1,0 +1,289 @@
+package group
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"pgregory.net/rapid"
+
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group/member"
+)
+
+var errInjected = errors.New("injected failure")
+
+// consumer is an application on top of the SDK's state machine. Its handler may
+// panic, stop or hang, its flush may fail, and its calls may be lost or delayed.
+type consumer struct {
+	*member.State
+	cfg  member.Config
+	id   MemberID
+	name string
+	dead bool
+
+	request  member.Request // of the Poll in flight
+	response *response      // to it; nil until a broker has served it
+	page     []fetched
+
+	buffer  []keyed                  // handled, and not durable yet
+	next    map[storage.Position]int // what the application expects of each key
+	revoked []storage.Slice          // according to the last response, unless a flush failed since
+}
+
+type fetched struct {
+	keyed
+	member.Item
+}
+
+type response struct {
+	member.Page
+	records []fetched
+	gaps    []storage.Slice
+}
+
+func (w *world) readClock() member.Clock { return member.Clock{Monotonic: w.now, Wall: w.now} }
+
+// drawFault is true about once in n times.
+func (w *world) drawFault(label string, n int) bool {
+	return !w.calm && rapid.IntRange(1, n).Draw(w.T, label) == n
+}
+
+func (w *world) encodeCursor(p Place) string {
+	cursor := fmt.Sprint(len(w.cursors))
+	w.cursors[cursor] = p
+	return cursor
+}
+
+func (w *world) decodeMark(id MemberID, mark member.Mark) Place {
+	p := w.cursors[mark.Cursor]
+	p.Member, p.Positions = id, slices.Clone(p.Positions)
+	for s, offset := range mark.Offsets {
+		i, _ := p.FindOverlap(s)
+		p.Positions[i].Offset = offset
+	}
+	return p
+}
+
+// applyCall reports whether the caller is still a member.
+func (w *world) applyCall(kind Kind, id MemberID, worked []Worked) bool {
+	err := w.apply(Change{Kind: kind, Member: id, Worked: worked, Generation: w.record.Generation})
+	if err != nil && !errors.Is(err, ErrNoMember) {
+		w.Fatal(err)
+	}
+	return err == nil
+}
+
+func (w *world) serveCommit(kind Kind, id MemberID, mark member.Mark) bool {
+	return w.applyCall(kind, id, ListCommits(w.record, w.decodeMark(id, mark), w.log))
+}
+
+// servePoll returns nil if the caller is no longer a member.
+func (w *world) servePoll(id MemberID, req member.Request, budget int) *response {
+	read := w.decodeMark(id, member.Mark{Cursor: req.Cursor})
+	worked := read
+	if req.Commit.Cursor != "" {
+		worked = w.decodeMark(id, req.Commit)
+	}
+	if !w.applyCall(Act, id, Stand(w.record, read, worked, w.log).Worked) {
+		return nil
+	}
+	stand := Stand(w.record, read, worked, w.log)
+	f, out := stand.Read, &response{}
+	if stand.NeedsNewCursor(read) {
+		budget = 0
+	} else if out.gaps = w.tell(&f); len(out.gaps) > 0 {
+		budget = 0
+	}
+	for i := range f.Positions {
+		p := &f.Positions[i]
+		for r := w.log.ranges[p.Range.Seq]; budget > 0 && int(p.Offset) < len(r.records); budget-- {
+			p.Offset++
+			out.records = append(out.records, fetched{r.records[p.Offset-1], member.Item{Slice: p.Slice, End: p.Offset}})
+		}
+	}
+	f.Resolve(w.log)
+	out.Page = member.Page{
+		Cursor: w.encodeCursor(stand.Place(w.record, id, f)), HasRecords: len(out.records) > 0, HasGaps: len(out.gaps) > 0,
+	}
+	return out
+}
+
+// sendCall carries a request to a broker, and the response back.
+func (w *world) sendCall(m *consumer, serve func() (isMember bool)) error {
+	sent := w.readClock()
+	if w.drawFault("delayed request", 6) {
+		w.delayed = append(w.delayed, serve)
+		return errInjected
+	}
+	isMember := serve()
+	if w.drawFault("lost response", 8) {
+		return errInjected
+	}
+	if !isMember {
+		m.MarkLost(ErrNoMember)
+		return ErrNoMember
+	}
+	if w.drawFault("slow response", 8) {
+		w.now += 5 * second
+	}
+	m.revoked = nil
+	for _, p := range w.record.Positions {
+		if p.Owner == m.id && !p.Next.IsZero() {
+			m.revoked = append(m.revoked, p.Slice)
+		}
+	}
+	m.Renew(sent, session, member.Assignment{
+		Version: w.record.Version, Generation: w.record.Generation,
+		Revoked: len(m.revoked) > 0, CommitWanted: Awaited(w.record, m.id, w.log),
+	})
+	return nil
+}
+
+func (w *world) sendHeartbeat(m *consumer) {
+	_ = w.sendCall(m, func() bool { return w.applyCall(Act, m.id, nil) })
+}
+
+func (w *world) sendCommit(m *consumer) {
+	req := m.BuildRequest()
+	err := w.sendCall(m, func() bool { return w.serveCommit(Act, m.id, req.Commit) })
+	m.EndCommit(w.readClock(), req, err)
+}
+
+func (w *world) sendPoll(m *consumer) {
+	req, budget := m.request, 9
+	if w.drawFault("small page", 2) {
+		budget = 2
+	}
+	var out *response
+	if w.sendCall(m, func() bool { out = w.servePoll(m.id, req, budget); return out != nil }) == nil {
+		m.response = out
+	}
+}
+
+// runSteps drives a member as the SDK does.
+func (w *world) runSteps(m *consumer, steps int) {
+	for ; steps > 0 && !m.dead; steps-- {
+		switch m.Next(w.readClock()) {
+		case member.Deliver:
+			w.deliverRecord(m)
+		case member.Poll:
+			m.request, m.response = m.StartPoll(), nil
+			w.sendPoll(m)
+		case member.Wait:
+			w.awaitPage(m)
+		case member.Flush:
+			m.EndFlush(w.readClock(), w.flushBuffer(m))
+		case member.Commit:
+			w.sendCommit(m)
+		case member.Heartbeat:
+			w.sendHeartbeat(m)
+		case member.Rewind, member.Abandon:
+			if m.Rewind() { // OnLost
+				m.buffer = nil
+				clear(m.next)
+			}
+		case member.Rejoin, member.Stop:
+			m.dead = true
+		}
+	}
+}
+
+func (w *world) awaitPage(m *consumer) {
+	if m.response == nil {
+		w.sendPoll(m)
+		return
+	}
+	for key := range w.owed {
+		if holdsKey(m.response.gaps, key) {
+			delete(w.owed, key)
+		}
+	}
+	m.page = m.response.records
+	m.AcceptPage(m.request, m.response.Page)
+}
+
+func holdsKey(in []storage.Slice, key storage.Position) bool {
+	return slices.ContainsFunc(in, func(s storage.Slice) bool { return s.Holds(key) })
+}
+
+func (w *world) checkOwner(m *consumer, r keyed) {
+	if !slices.ContainsFunc(w.record.Positions, func(p Position) bool { return p.Slice.Holds(r.key) && p.Owner == m.id }) {
+		w.Fatalf("member %s works on %+v, which it does not own: %+v", m.id, r, w.record.Positions)
+	}
+}
+
+func (w *world) deliverRecord(m *consumer) {
+	if len(m.page) == 0 {
+		m.FinishPage()
+		return
+	}
+	r := m.page[0]
+	m.page = m.page[1:]
+	w.checkOwner(m, r.keyed)
+	switch want := max(m.next[r.key], w.log.before(w.record, r.key)); {
+	case w.owed[r.key]:
+		w.Fatalf("%+v follows lost records, and no gap was reported", r)
+	case r.n != want:
+		w.Fatalf("member %s got %+v, want record %d of that key", m.id, r, want)
+	case holdsKey(m.revoked, r.key) && (!m.cfg.Manual || m.cfg.CanFlush):
+		w.Fatalf("member %s got %+v after it learned that the range is revoked", m.id, r)
+	}
+	m.MarkDelivered(r.Item)
+	switch {
+	case w.drawFault("panic", 10):
+		m.EndDelivery(member.Failed)
+		w.commitExplicitly(m) // deferred by the application
+		m.Resume()
+	case w.drawFault("stop", 10):
+		m.EndDelivery(member.Stopped)
+		m.Resume()
+	case w.drawFault("hang", 20):
+		w.now += 20 * second
+		if m.ExpireWork(w.readClock(), errInjected) {
+			w.serveCommit(Leave, m.id, m.BuildRequest().Commit)
+		}
+		fallthrough
+	default:
+		m.next[r.key] = r.n + 1
+		m.buffer = append(m.buffer, r.keyed)
+		if !m.cfg.CanFlush && !m.cfg.Manual {
+			w.storeBuffer(m)
+		}
+		if w.drawFault("commit", 5) {
+			w.commitExplicitly(m)
+		}
+		m.EndDelivery(member.Finished)
+	}
+	if m.cfg.Manual && w.drawFault("abandon", 30) {
+		m.Resume()
+	}
+}
+
+func (w *world) commitExplicitly(m *consumer) {
+	if m.HoldsLease(w.readClock()) && w.flushBuffer(m) == nil {
+		m.Acknowledge()
+		w.sendCommit(m)
+	}
+}
+
+func (w *world) flushBuffer(m *consumer) error {
+	if m.cfg.CanFlush && w.drawFault("failed flush", 3) {
+		m.revoked = nil
+		return errInjected
+	}
+	for _, r := range m.buffer {
+		w.checkOwner(m, r)
+	}
+	w.storeBuffer(m)
+	return nil
+}
+
+func (w *world) storeBuffer(m *consumer) {
+	for _, r := range m.buffer {
+		if r.n == w.durable[r.key] {
+			w.durable[r.key]++
+		}
+	}
+	m.buffer = nil
+}
