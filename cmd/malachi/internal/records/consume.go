@@ -28,7 +28,7 @@ type consumeFlags struct {
 	merge                             flags.Choice
 	group, member                     string
 	placed                            bool // --from was given
-	session                           time.Duration
+	session, workTimeout              time.Duration
 }
 
 func newConsume(std terminal.Streams) *cobra.Command {
@@ -41,7 +41,8 @@ func newConsume(std terminal.Streams) *cobra.Command {
 		Long: "Read records: those that are there, then new ones as they come, until Ctrl-C. --exit-at-end stops after the records that were there at\n" +
 			"the start, --until at a time, -n after N records of each topic.\n\n" +
 			"-o text writes each value and a newline. --format writes what it says: " + strings.Join(templateHelp[:], "\n") + "\n" +
-			"-o json writes one malachi.v1.Record a line; produce --input json and a produce call take it as it is.\n\n" +
+			"-o json writes one malachi.v1.Record a line; produce --input json and a produce call take it as it is.\n" +
+			"With several topics, each line also has the field \"topic\".\n\n" +
 			"On a terminal, control characters of records are shown as escapes; --raw writes them as they are. A pipe or a file always gets them.\n\n" +
 			"Records of one key come in order, those of different ranges are mixed. --merge sorts by time. It writes nothing before everything is\n" +
 			"read, and beyond " + fmt.Sprint(mergeMemory>>20) + " MiB it needs as much room in $TMPDIR as the records take.\n\n" +
@@ -70,6 +71,8 @@ func newConsume(std terminal.Streams) *cobra.Command {
 	fl.StringVar(&f.group, "group", "", "read as a member of this consumer `GROUP`, which keeps its place in the cluster; --from is for a new one")
 	fl.StringVar(&f.member, "member", "", "`NAME` of this reader in its group; started again under it, it has its ranges back at once")
 	fl.Var(flags.Duration(&f.session, 0), "session", "after so long without a sign of this reader others in its group get its ranges; 0 means 30s")
+	fl.Var(flags.Duration(&f.workTimeout, 0), "work-timeout",
+		"leave the group when the output blocks for this long, and rejoin when it drains; 0 means no limit")
 	fl.Var(&f.merge, "merge", "sort records by their time, or by their arrival; with --exit-at-end or --until")
 	fl.StringVar(&f.format, "format", "", "write each record like this `TEMPLATE`, such as '%t %k %v'")
 	fl.BoolVar(&f.raw, "raw", false, "write control characters to a terminal as they are")
@@ -91,7 +94,7 @@ func newConsume(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		format, err := f.recordFormat(out.Value, terminal.Is(std.Out))
+		format, err := f.recordFormat(out.Value, terminal.Is(std.Out), len(args) > 1)
 		if err != nil {
 			return err
 		}
@@ -143,13 +146,13 @@ func (f *consumeFlags) filter(keyed bool) (func(*client.Record) bool, error) {
 }
 
 // recordFormat is how records are written to a terminal or elsewhere.
-func (f *consumeFlags) recordFormat(output string, person bool) (recordFormat, error) {
+func (f *consumeFlags) recordFormat(output string, person, severalTopics bool) (recordFormat, error) {
 	show := func(b []byte) []byte { return b }
 	if person && !f.raw {
 		show = terminal.Visible
 	}
 	if output == "json" {
-		return jsonFormat(show), nil
+		return jsonFormat(show, severalTopics), nil
 	}
 	return textFormat(cmp.Or(f.format, "%v"), show)
 }
@@ -179,7 +182,7 @@ func consume(cmd *cobra.Command, std terminal.Streams, topics []string, f consum
 		return err
 	}
 	defer s.Quit()
-	out := newRecordWriter(std.Out)
+	out := newRecordWriter(std.Out, chooseBufferSize(std.Out, f.group != ""))
 	as.session, as.std, as.cursors = s, std, cursors
 	as.write = func(_ *client.Record, line []byte) error { return out.write(line) }
 	as.flush = out.flushNow

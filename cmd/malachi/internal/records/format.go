@@ -90,16 +90,19 @@ func textFormat(template string, show func([]byte) []byte) (recordFormat, error)
 }
 
 // jsonFormat writes a malachi.v1.Record a line.
-func jsonFormat(show func([]byte) []byte) recordFormat {
-	return func(b []byte, _ string, r *client.Record) ([]byte, error) {
-		line, err := recordJSON(r)
+func jsonFormat(show func([]byte) []byte, withTopic bool) recordFormat {
+	return func(b []byte, topic string, r *client.Record) ([]byte, error) {
+		if !withTopic {
+			topic = ""
+		}
+		line, err := recordJSON(topic, r)
 		return append(append(b, show(line)...), '\n'), err
 	}
 }
 
 // recordJSON is one malachi.v1.Record on one line.
-func recordJSON(r *client.Record) ([]byte, error) {
-	m := &v1.Record{Value: payload(r.Value), Time: timestamppb.New(r.Time)}
+func recordJSON(topic string, r *client.Record) ([]byte, error) {
+	m := &v1.Record{Value: payload(r.Value), Time: timestamppb.New(r.Time), Topic: topic}
 	if r.Key != nil {
 		m.Key = payload(r.Key)
 	}

@@ -142,7 +142,7 @@ func TestRecordJSON(t *testing.T) {
 		`{"value":{"text":"v"},"headers":[{"key":"h","value":{"data":"gA=="}},{"key":"h","value":{"text":"2"}}],"time":"2026-01-02T03:04:05.000000006Z"}`: {
 			Value: []byte("v"), Time: at, Headers: []client.Header{{Key: "h", Value: []byte{0x80}}, {Key: "h", Value: []byte("2")}}},
 	} {
-		got, err := recordJSON(&r)
+		got, err := recordJSON("", &r)
 		if err != nil || string(got) != want {
 			t.Errorf("got %s, %v\nwant %s", got, err, want)
 		}

@@ -25,14 +25,14 @@ func (f *consumeFlags) checkGroup(given func(flag string) bool) error {
 	switch {
 	case given("group") && f.group == "", given("cursor-file") && f.cursorFile == "":
 		return exit.Usage("--group or --cursor-file is empty: everything would be read again each time")
-	case f.group == "" && (f.member != "" || f.session != 0):
-		return exit.Usage("--member and --session are for a consumer group: name it with --group")
+	case f.group == "" && (f.member != "" || f.session != 0 || f.workTimeout != 0):
+		return exit.Usage("--member, --session and --work-timeout are for a consumer group: name it with --group")
 	case f.group == "":
 		return nil
 	case f.cursorFile != "":
 		return exit.Usage("--cursor-file and --group exclude each other: the group keeps its place in the cluster")
-	case f.until != "" || f.merge.Value != "":
-		return exit.Usage("--group goes with neither --until nor --merge")
+	case f.merge.Value != "":
+		return exit.Usage("--merge and --group exclude each other: sorting needs all records, and a member gets only some")
 	}
 	return nil
 }
@@ -56,7 +56,12 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) 
 			}
 			return err
 		}
-		m, err := r.session.ConsumeGroup(topic, f.group, client.GroupConfig{From: as.config.From, Name: f.member, Session: f.session, ExitAtEnd: f.exitAtEnd, FailOnGap: f.failOnGap,
+		m, err := r.session.ConsumeGroup(topic, f.group, client.GroupConfig{
+			From: as.config.From, Until: as.config.Until, ExitAtEnd: f.exitAtEnd, FailOnGap: f.failOnGap,
+			Name: f.member, Session: f.session, WorkTimeout: f.workTimeout,
+			OnLost: func(cause error) {
+				terminal.Say(r.std.Err, "malachi: group %s: lost the ranges of %s: %v", f.group, topic, cause)
+			},
 			OnGap:    func(g client.Gap) { terminal.Say(r.std.Err, "malachi: gap: %s", gapText(g)) },
 			OnAssign: func(a client.Assigned) { r.tellAssigned(f.group, a) }, BeforeCommit: flush})
 		if err != nil {
@@ -90,30 +95,29 @@ func (r *reader) readMember(ctx context.Context, m *client.Member) (err error) {
 		defer cancel()
 		err = errors.Join(err, m.Leave(ctx))
 	}()
-	var line []byte
-	for next, err := range m.Records(ctx) {
-		if bad, ok := errors.AsType[*client.BatchError](err); ok {
-			r.damaged++
-			terminal.Say(r.std.Err, "malachi: damaged: %v", bad)
-			continue
-		}
-		if err != nil {
+	for record, failure := range m.Records(ctx) {
+		enough, err := r.writeItem(record, failure)
+		switch {
+		case enough:
+			return commitWritten(ctx, m)
+		case err != nil && failure != nil && ctx.Err() != nil:
+			_ = commitWritten(ctx, m) // an interrupt never cuts a record short; Leave reports a failure
 			return err
-		}
-		if r.keep != nil && !r.keep(&next) {
-			continue
-		}
-		if line, err = r.format(line[:0], r.topic, &next); err == nil {
-			err = r.write(&next, line)
-		}
-		if err != nil {
+		case err != nil:
 			return err
-		}
-		if r.n++; r.n == r.count {
-			return m.Commit(ctx) // the one in hand, too
 		}
 	}
 	return nil
+}
+
+// commitWritten commits up to and including the latest record, even after an interrupt.
+func commitWritten(ctx context.Context, m *client.Member) error {
+	if ctx.Err() != nil {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), leaveTimeout)
+		defer cancel()
+	}
+	return m.Commit(ctx)
 }
 
 func (r *reader) tellAssigned(group string, a client.Assigned) {

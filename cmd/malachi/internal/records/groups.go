@@ -1,6 +1,7 @@
 package records
 
 import (
+	"fmt"
 	"slices"
 	"time"
 
@@ -52,7 +53,8 @@ func newGroupList(std terminal.Streams) *cobra.Command {
 func newGroupDescribe(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{Use: "describe TOPIC GROUP", SuggestFor: []string{"describe", "lag", "show"}, Short: "Show who reads in a group, how far, and what is still to be read",
 		Long: "Show who reads in a group, how far, and what is still to be read: LAG are records of each range that the group has not worked off.\n" +
-			"The last lines say how many those are in all, ranges that it has not come to included, and since when the oldest of them waits.",
+			"The last lines say how many those are in all, ranges that it has not come to included, and since when the oldest of them waits.\n" +
+			"Warnings name stalled members, and records that retention deleted before the group committed them.",
 		Example: "  malachi group describe orders billing", Args: flags.TopicAnd("group", 1), ValidArgsFunction: completeGroup}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -70,6 +72,9 @@ func newGroupDescribe(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		terminal.Say(std.Err, "%s; %s", terminal.Count(len(resp.GetMembers()), "member"), lagText(resp))
+		for _, warning := range listWarnings(resp) {
+			terminal.Say(std.Err, "warning: %s", warning)
+		}
 		return nil
 	}
 	return cmd
@@ -89,11 +94,28 @@ func lagText(g *v1.DescribeGroupResponse) string {
 	case g.Lag == nil:
 		return "a range does not answer, so the lag is not known"
 	case g.GetLag() == 0:
-		return "everything is worked off"
+		return "no records are waiting"
 	case g.LagMs == nil:
-		return terminal.Count(g.GetLag(), "record") + " to work off"
+		return terminal.Count(g.GetLag(), "record") + " to process"
 	}
-	return terminal.Count(g.GetLag(), "record") + " to work off, the oldest since " + (time.Duration(g.GetLagMs()) * time.Millisecond).Round(time.Millisecond).String()
+	age := time.Duration(g.GetLagMs()) * time.Millisecond
+	return fmt.Sprintf("%s to process, the oldest is %s old", terminal.Count(g.GetLag(), "record"), age)
+}
+
+// stallWarning is how long a member may commit nothing before describe warns.
+const stallWarning = 10 * time.Second
+
+func listWarnings(g *v1.DescribeGroupResponse) (out []string) {
+	if n := g.GetExpired(); n > 0 {
+		out = append(out, terminal.Count(n, "record")+" expired: deleted by retention before the group committed them")
+	}
+	for _, m := range g.GetMembers() {
+		if stall := time.Duration(m.GetStalledMs()) * time.Millisecond; stall >= stallWarning {
+			out = append(out, fmt.Sprintf("member %s is stalled: it has committed nothing for %s while records wait; "+
+				"if it is stuck, restart it or set a work timeout", memberText(g, m.GetMember()), stall.Round(time.Second)))
+		}
+	}
+	return out
 }
 
 // completeGroup completes the topic, then its groups.

@@ -185,7 +185,7 @@ func TestKeysOfLines(t *testing.T) {
 func TestRecordsComeBack(t *testing.T) {
 	in := &input{format: "json"}
 	for _, r := range sampleRecords {
-		line, err := recordJSON(&r)
+		line, err := recordJSON("", &r)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -201,7 +201,7 @@ func TestRecordsComeBack(t *testing.T) {
 		}
 	}
 	full := client.Record{Value: []byte(strings.Repeat("\x01", storage.MaxRecordBytes)), Time: sampleRecords[0].Time}
-	line, err := recordJSON(&full)
+	line, err := recordJSON("", &full)
 	if err != nil {
 		t.Fatal(err)
 	}

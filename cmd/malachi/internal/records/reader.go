@@ -34,6 +34,8 @@ type reader struct {
 	consumer *client.Consumer
 	n        int64 // records that were written
 	damaged  int
+	record   client.Record // reused, as is line, to avoid an allocation per record
+	line     []byte
 }
 
 // openReading makes a session for topics that are there. What a broker knows can be read without the cluster's metadata.
@@ -103,29 +105,10 @@ func (r *reader) read(ctx context.Context) error {
 
 // readSome is read until quiet ends ctx: it runs from the first record on that is not noted.
 func (r *reader) readSome(ctx context.Context, quiet *time.Timer) error {
-	var line []byte
-	record := new(client.Record) // one for all: each would take memory of its own
 	noted, since := true, time.Time{}
 	for next, err := range r.consumer.Records(ctx) {
-		if bad, ok := errors.AsType[*client.BatchError](err); ok {
-			r.damaged++
-			terminal.Say(r.std.Err, "malachi: damaged: %v", bad)
-			continue
-		}
-		if err != nil {
+		if enough, err := r.writeItem(next, err); enough || err != nil {
 			return err
-		}
-		*record = next
-		if r.keep == nil || r.keep(record) {
-			if line, err = r.format(line[:0], r.topic, record); err == nil {
-				err = r.write(record, line)
-			}
-			if err != nil {
-				return err
-			}
-			if r.n++; r.n == r.count {
-				return nil
-			}
 		}
 		switch {
 		case r.cursors == nil:
@@ -141,6 +124,28 @@ func (r *reader) readSome(ctx context.Context, quiet *time.Timer) error {
 		}
 	}
 	return nil
+}
+
+// writeItem filters, formats and writes what an iteration has yielded, with or
+// without a group. It reports whether -n is reached.
+func (r *reader) writeItem(record client.Record, failure error) (enough bool, err error) {
+	if bad, ok := errors.AsType[*client.BatchError](failure); ok {
+		r.damaged++
+		terminal.Say(r.std.Err, "malachi: damaged: %v", bad)
+		return false, nil
+	}
+	r.record = record
+	if failure != nil || r.keep != nil && !r.keep(&r.record) {
+		return false, failure
+	}
+	if r.line, err = r.format(r.line[:0], r.topic, &r.record); err != nil {
+		return false, err
+	}
+	if err := r.write(&r.record, r.line); err != nil {
+		return false, err
+	}
+	r.n++
+	return r.n == r.count, nil
 }
 
 func (r *reader) save() error {

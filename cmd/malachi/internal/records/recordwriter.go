@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"fmt"
 	"io"
+	"os"
 	"sync"
 	"time"
 )
@@ -20,8 +21,19 @@ type recordWriter struct {
 	err   error // the first failure
 }
 
-func newRecordWriter(w io.Writer) *recordWriter {
-	r := &recordWriter{w: bufio.NewWriterSize(w, 256<<10)}
+// chooseBufferSize keeps a group member's buffer small unless it writes to a
+// file: a rebalance waits until a slow reader of the pipe has drained it.
+func chooseBufferSize(w io.Writer, inGroup bool) int {
+	if file, ok := w.(*os.File); ok && inGroup {
+		if info, err := file.Stat(); err != nil || !info.Mode().IsRegular() {
+			return 4 << 10
+		}
+	}
+	return 256 << 10
+}
+
+func newRecordWriter(w io.Writer, bufferSize int) *recordWriter {
+	r := &recordWriter{w: bufio.NewWriterSize(w, bufferSize)}
 	r.timer = time.AfterFunc(time.Hour, func() { r.note(r.flushNow()) })
 	r.timer.Stop()
 	return r
@@ -65,6 +77,10 @@ func (w *recordWriter) write(record []byte) error {
 	defer w.mu.Unlock()
 	if w.err != nil {
 		return w.err
+	}
+	// Whole records per write, so that members which share a pipe do not mix lines.
+	if len(record) > w.w.Available() {
+		_ = w.w.Flush() // Write returns the same error
 	}
 	if _, err := w.w.Write(record); err != nil {
 		return &writeError{fmt.Errorf("write records: %w", err)}
