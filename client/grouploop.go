@@ -203,7 +203,7 @@ func (l *groupLoop) awaitPage(m *membership) error {
 	}
 	if l.cfg.Until != (Start{}) && !p.resp.GetEndApplied() {
 		const text = "this broker cannot stop a consumer group at a position: upgrade the brokers"
-		return &Error{Op: "poll", Code: connect.CodeUnimplemented, Message: text}
+		return &Error{Op: "poll", Code: connect.CodeFailedPrecondition, Message: text}
 	}
 	page := p.resp.GetPage()
 	if l.idlePolls++; page.GetCursor() != p.req.Cursor {

@@ -13,7 +13,8 @@ import (
 	"github.com/malachilog/malachi/storage/group/member"
 )
 
-const maxPollWait = 10 * time.Second
+// maxPollWait plus RequestTimeout is how long a hung broker can delay a member.
+const maxPollWait = 4 * time.Second
 
 // membership makes the calls of one member id and feeds the responses to its
 // state machine. Every join gets a new one, so a late response cannot affect a
