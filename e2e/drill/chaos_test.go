@@ -113,7 +113,7 @@ func startChaos(t *testing.T) *chaos {
 	t.Logf("make chaos DURATION=%v SEED=%d FAULTS=%s", *chaosDuration, x.seed, *chaosFaults)
 	x.bucket = startBucketProxy(t)
 	for _, b := range x.c.nodes {
-		smallDisk(t, b, "1500m")
+		smallDisk(t, b, "600m")
 		b.extra += fmt.Sprintf("bucket: %q\n", x.bucket.url)
 		x.direct = append(x.direct, x.c.client(b))
 	}
