@@ -65,8 +65,7 @@ type brokers struct {
 
 	mu         sync.Mutex
 	all        []*server
-	configured int  // the first of all
-	learned    bool // a broker has named the others
+	configured int // the first of all
 	closed     bool
 }
 
@@ -125,16 +124,9 @@ func (b *brokers) at(base string) *server {
 func (b *brokers) learn(bases []string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.learned = b.learned || len(bases) > 0
 	for _, base := range bases {
 		b.learnLocked(base)
 	}
-}
-
-func (b *brokers) alone() bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return !b.learned
 }
 
 func (b *brokers) learnLocked(base string) *server {

@@ -25,7 +25,7 @@ type ConsumeConfig struct {
 	// MaxBytes bounds a page in bytes of batches, of which one comes in any case; up to 8 MiB; 0 means 4 MiB. A consumer holds
 	// two pages.
 	MaxBytes int
-	// Wait is how long the server holds an answer when there is nothing new; up to 60 s; 0 means 10 s. It costs no delay: what
+	// Wait is how long the server holds an answer when there is nothing new; up to 60 s; 0 means 4 s. It costs no delay: what
 	// comes is sent at once.
 	Wait time.Duration
 	// ExitAtEnd ends the iteration when everything has been read that was acknowledged before it began.
@@ -116,7 +116,7 @@ func (c *Client) Consume(topicName string, cfg ConsumeConfig) (*Consumer, error)
 		cfg.MaxBytes = 4 << 20
 	}
 	if cfg.Wait == 0 {
-		cfg.Wait = 10 * time.Second
+		cfg.Wait = maxPollWait
 	}
 	cfg.ExitAtEnd = cfg.ExitAtEnd || cfg.Until != Start{}
 	return &Consumer{client: c, topic: topicName, cfg: cfg, start: start, cursor: cursor, done: done}, nil
@@ -190,12 +190,18 @@ func (c *Consumer) Records(ctx context.Context) iter.Seq2[Record, error] {
 // begin turns the start position, or a place within a page, into a cursor. So every place after it has a token, and the server, which finds the gaps, knows what was
 // delivered before.
 func (c *Consumer) begin(ctx context.Context, attempt time.Duration) error {
+	if err := c.client.discoverBrokers(ctx, c.topic); err != nil {
+		return err
+	}
 	if c.start == nil && c.cursor != "" && len(c.done) == 0 {
-		return c.client.discoverBrokers(ctx, c.topic)
+		return nil
 	}
 	req := &malachiv1.GetCursorRequest{Topic: c.topic, Start: c.start, Cursor: c.cursor, Delivered: encodeProgress(c.done)}
 	var cursor string
+	attempts := 0
 	err := c.client.retry(ctx, "get cursor", attempt, func(ctx context.Context, s *server) error {
+		attempts++
+		req.AllowStale = attempts > freshAttempts
 		r, err := s.fetch.GetCursor(ctx, req)
 		cursor = r.GetCursor()
 		c.client.brokers.learn(r.GetServers())
@@ -212,14 +218,19 @@ func (c *Consumer) begin(ctx context.Context, attempt time.Duration) error {
 	return nil
 }
 
-// discoverBrokers learns the other brokers' addresses for failover. It fails
-// only if no broker is reachable: the first page reports every other problem.
+// freshAttempts is how many brokers are asked for a start position before one
+// may use its cache. That gets past an isolated minority.
+const freshAttempts = 3
+
+// discoverBrokers learns the other brokers' addresses, and the topic's uid, for
+// failover. It fails only if no broker is available:
+// the first page reports every other problem.
 func (c *Client) discoverBrokers(ctx context.Context, topic string) error {
-	if !c.brokers.alone() {
+	if _, known := c.brokers.pin.topics.Load(topic); known {
 		return nil
 	}
 	_, err := c.routes(ctx, topic)
-	if e, ok := errors.AsType[*Error](err); ok && e.local {
+	if e, ok := errors.AsType[*Error](err); ok && (e.local || e.Temporary()) {
 		return err
 	}
 	return nil

@@ -13,7 +13,8 @@ import (
 	"github.com/malachilog/malachi/storage/group/member"
 )
 
-// maxPollWait plus RequestTimeout is how long a hung broker can delay a member.
+// maxPollWait plus RequestTimeout is how long a hung broker can delay a member,
+// and by default a consumer.
 const maxPollWait = 4 * time.Second
 
 // membership makes the calls of one member id and feeds the responses to its
