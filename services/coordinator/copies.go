@@ -216,8 +216,9 @@ func spare(seg *metadata.Segment, brokers []placement.Broker) (n int) {
 // leaves reports whether a broker's copies are to be made elsewhere: it is being decommissioned, was removed, or has been away, or its storage has failed, for
 // long.
 func (c *Coordinator) leaves(b storage.BrokerID) bool {
-	rec, known := c.deps.ControlPlane.State().Broker(b)
-	return !known || rec.State == root.BrokerDecommissioning || c.deps.Absent(b) > goneFor || c.history.failedFor(b, c.deps.Now()) > goneFor
+	st := c.deps.ControlPlane.State()
+	rec, _ := st.Broker(b) // a miss may be a broker that has just joined
+	return st.WasRemoved(b) || rec.State == root.BrokerDecommissioning || c.deps.Absent(b) > goneFor || c.history.failedFor(b, c.deps.Now()) > goneFor
 }
 
 // Shortage sums up what has fewer copies than wanted. Copies on brokers that are away, or whose storage has failed, do not count.

@@ -37,6 +37,7 @@ func TestCopyIsMadeBeforeOneIsDropped(t *testing.T) {
 		"gone for long":  func(w *world) { w.absent[brokerC] = goneFor + time.Second },
 		"removed": func(w *world) {
 			w.state.Brokers = slices.DeleteFunc(w.state.Brokers, func(b root.Broker) bool { return b.ID == brokerC })
+			w.state.Removed = []storage.BrokerID{brokerC}
 		},
 	}
 	for name, leave := range leaves {

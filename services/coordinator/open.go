@@ -66,7 +66,7 @@ func (c *Coordinator) makeHead(ctx context.Context, id storage.RangeID) (*metada
 			seg, err = c.open(ctx, t, r)
 			if errors.Is(err, storage.ErrPolicyUnresolved) && !refreshed { // a final error, so the cache is not enough
 				refreshed = true
-				if err = c.refreshPolicy(ctx, t); err == nil {
+				if err = c.refreshCache(ctx, t); err == nil {
 					continue
 				}
 			}

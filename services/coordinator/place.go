@@ -43,8 +43,8 @@ func (c *Coordinator) policyOf(r *metadata.Range) (root.Policy, error) {
 	return policy.Like(int(last.ReplicationFactor), int(last.Quorum)), nil
 }
 
-// refreshPolicy brings the cached policies, and the topic's binding, up to date.
-func (c *Coordinator) refreshPolicy(ctx context.Context, t *metadata.Topic) error {
+// refreshCache brings the cached root state and topic up to date.
+func (c *Coordinator) refreshCache(ctx context.Context, t *metadata.Topic) error {
 	_, err := c.deps.ControlPlane.Topic(ctx, t.Name)
 	if err == nil {
 		_, err = c.deps.ControlPlane.ReadState(ctx)

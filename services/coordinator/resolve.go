@@ -71,6 +71,12 @@ func (c *Coordinator) resolve(ctx context.Context, id storage.SegmentID, lostFro
 	ctx, cancel := context.WithTimeout(ctx, resolvePatience)
 	defer cancel()
 	t, err := c.deps.ControlPlane.CachedActiveTopic(id.Range.Topic)
+	if err == nil {
+		err = c.refreshCache(ctx, t) // a broker that the cache lacks would count as removed
+	}
+	if err == nil {
+		t, err = c.deps.ControlPlane.CachedActiveTopic(id.Range.Topic)
+	}
 	if err != nil {
 		return Resolution{}, fmt.Errorf("resolve %s: %w", id, err)
 	}
