@@ -32,8 +32,13 @@ const (
 func (c *Coordinator) copiesLoop(ctx context.Context) {
 	c.eachLook(ctx, func() (busy bool) {
 		brokers, under := c.deps.Brokers(), 0
+		known := c.known()
 		for t, seg := range upkeep.Sealed(c.topics(true)) {
-			under += len(seg.Incoming())
+			for _, b := range seg.Incoming() {
+				if !known[b].Degraded { // its copies may never finish, and would hold up all others
+					under++
+				}
+			}
 			cmd := c.copyStep(t, seg, brokers, under)
 			adds := cmd != nil && !dropsCopy(seg, cmd)
 			if adds && cmd.Change == metadata.ReplicaIncoming {
@@ -206,7 +211,7 @@ func (c *Coordinator) othersProved(ctx context.Context, seg *metadata.Segment, c
 // spare counts brokers that could take a copy and have none.
 func spare(seg *metadata.Segment, brokers []placement.Broker) (n int) {
 	for _, b := range brokers {
-		if b.Fit() && !slices.Contains(seg.Replicas, b.ID) && !slices.Contains(seg.Incoming(), b.ID) {
+		if b.Fit() && !b.Degraded && !slices.Contains(seg.Replicas, b.ID) && !slices.Contains(seg.Incoming(), b.ID) {
 			n++
 		}
 	}

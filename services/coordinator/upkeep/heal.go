@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -120,12 +121,13 @@ func (u *Upkeep) Heal(ctx context.Context) (came bool) {
 		held[id] = true // it is finished, not healed, unless it is damaged
 	}
 	found := false
+	var repairs []repair
 	for t, seg := range Sealed(u.deps.Topics) {
 		mine, comes := slices.Contains(seg.Replicas, u.deps.Self), slices.Contains(seg.Incoming(), u.deps.Self)
 		switch {
 		case seg.DeleteTime() != 0: // retention removes it, here and everywhere
 		case (mine || comes) && (!held[seg.ID] || damaged[seg.ID]), comes:
-			came = u.healOne(ctx, t, seg, comes) || came
+			repairs = append(repairs, repair{t, seg, comes})
 			found = true
 		case !mine && !comes && held[seg.ID] && u.recordedElsewhere(ctx, t, seg.ID): // that fact condemns what is here
 			found = true
@@ -138,6 +140,36 @@ func (u *Upkeep) Heal(ctx context.Context) (came bool) {
 		}
 	}
 	u.healed = !found && ctx.Err() == nil
+	return u.runRepairs(ctx, repairs)
+}
+
+// repair is a replica that this broker has to fetch.
+type repair struct {
+	topic    *metadata.Topic
+	seg      *metadata.Segment
+	incoming bool
+}
+
+// runRepairs reports whether a replica arrived. Segments without an object come
+// first, and the others only get a time slice: they are safe already, and may
+// have to wait for a bucket that hangs.
+func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair) (came bool) {
+	var tiered []repair
+	for _, r := range repairs {
+		if r.seg.Object != nil {
+			tiered = append(tiered, r)
+		} else if ctx.Err() == nil {
+			came = u.healOne(ctx, r.topic, r.seg, r.incoming) || came
+		}
+	}
+	began := time.Now()
+	for _, i := range rand.Perm(len(tiered)) { // one that always fails must not starve the rest
+		if r := tiered[i]; time.Since(began) < healEvery && ctx.Err() == nil {
+			came = u.healOne(ctx, r.topic, r.seg, r.incoming) || came
+		} else {
+			u.suspects.later(r.seg.ID)
+		}
+	}
 	return came
 }
 

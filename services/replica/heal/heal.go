@@ -65,6 +65,13 @@ func (c *Copies) CheckCopy(seg *metadata.Segment, pace func(n int) error) error 
 	return c.deps.Store.CheckCopy(seg.ID, Recorded(seg), pace)
 }
 
+// A repair that reads the bucket gets objectTimeout, plus the time that the
+// segment takes at minObjectRate bytes per second.
+const (
+	objectTimeout = 10 * time.Second
+	minObjectRate = 512 << 10
+)
+
 // Heal puts a proved copy of a sealed segment on this broker's disk, if there is none: an index that has rotted is built anew from the own
 // batches; else the copy comes from the first broker of the set that has an intact one. A broker that does not answer is no proof that its copy is
 // gone (INV-R5): then the error is storage.ErrUnavailable, and nothing has changed.
@@ -96,6 +103,10 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 		errs = append(errs, fmt.Errorf("from broker %s: %w", b, err))
 	}
 	if seg.Object != nil && c.deps.Objects != nil {
+		// Repairs run one at a time, so a hung bucket would delay all of them.
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, objectTimeout+time.Duration(want.Bytes/minObjectRate)*time.Second)
+		defer cancel()
 		err := c.deps.Store.Install(ctx, seg.ID, want, func(w io.WriterAt) error {
 			f, err := c.deps.Objects.Open(ctx, seg)
 			if err == nil {
