@@ -68,7 +68,7 @@ func (b *Broker) meet(ctx context.Context) (err error) {
 		return s.Name, s.DiskFree, s.DiskTotal
 	}}
 	if b.cfg.Bucket != "" {
-		deps.Recorded = b.recorded
+		deps.Recorded = b.readRecords
 	}
 	b.founding, err = founding.New(founding.Config{
 		Self: b.self, Level: storage.CurrentLevel, RPC: n.advertised(n.rpc.Addr().String()), Raft: n.advertised(n.raft), API: n.advertised(n.api.Addr().String()),
@@ -131,29 +131,13 @@ func (b *Broker) Cluster() string {
 	}
 }
 
-// lookPatience is how long a founding waits for the bucket.
+// lookPatience bounds one attempt to read the bucket before a bootstrap.
 const lookPatience = 10 * time.Second
 
-// recorded is what the bucket tells of clusters that have something in it. One that does not answer is asked until the patience is over.
-func (b *Broker) recorded(ctx context.Context) (out []founding.Record, err error) {
+// readRecords lists the clusters that use the bucket. It writes nothing.
+func (b *Broker) readRecords(ctx context.Context) (out []founding.Record, err error) {
 	ctx, cancel := context.WithTimeout(ctx, lookPatience)
 	defer cancel()
-	again := time.NewTicker(lookPatience / 10)
-	defer again.Stop()
-	for {
-		if out, err = b.readRecords(ctx); !errors.Is(err, objectstore.ErrUnavailable) && !errors.Is(err, objectstore.ErrThrottled) {
-			return out, err
-		}
-		select {
-		case <-again.C:
-		case <-ctx.Done():
-			return nil, err
-		}
-	}
-}
-
-// readRecords reads, and writes nothing.
-func (b *Broker) readRecords(ctx context.Context) (out []founding.Record, err error) {
 	url, err := bucketurl.ReadOnly(b.cfg.Bucket)
 	if err != nil {
 		return nil, err

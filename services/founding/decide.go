@@ -16,6 +16,8 @@ type Order struct {
 	Alone bool
 	// IgnoreUnreachable goes with a command: who can't be asked is taken to have no cluster.
 	IgnoreUnreachable bool
+	// Manual: the order is an operator's `cluster init`, not the configuration.
+	Manual bool
 }
 
 func (o Order) wants() bool { return o.Alone || len(o.List) > 0 }
@@ -30,6 +32,8 @@ type Standing struct {
 	Order   Order
 	// Joining: a call that may make it a member is under way.
 	Joining bool
+	// BucketFault is why the last read of the bucket failed, or empty.
+	BucketFault string
 }
 
 // Answer is what one asked address has answered in one round.
@@ -126,6 +130,10 @@ func Decide(self Standing, before, answers []Answer) Verdict {
 	}
 	if v.Do == Found && !confirmed(before, answers) {
 		return Verdict{Do: Again}
+	}
+	if v.Do == Found && self.BucketFault != "" && !self.Order.Manual {
+		v = wait("the bucket cannot be read, so it is unknown whether a cluster already uses it (%s)", self.BucketFault)
+		v.Tell = self.Address
 	}
 	return v
 }

@@ -180,8 +180,9 @@ type Service struct {
 	ask  chan initOrder
 
 	// Of the goroutine that settles.
-	recorded []Record
-	looked   time.Time
+	recorded    []Record
+	looked      time.Time
+	bucketFault string
 
 	mu       sync.Mutex
 	init     *initOrder // under way
@@ -231,6 +232,7 @@ func (s *Service) standing() Standing {
 	joining, order := s.joining, Order{List: s.list, Alone: s.cfg.Alone}
 	if s.init != nil {
 		order.Alone, order.IgnoreUnreachable = true, s.init.ignoreUnreachable
+		order.Manual = true
 	}
 	s.mu.Unlock()
 	// The marker last: a join that was under way is either seen in joining, or has written it.
@@ -330,14 +332,18 @@ func (s *Service) round(ctx context.Context, order *initOrder) (out Outcome, v V
 		if ctx.Err() != nil {
 			return out, Verdict{Why: "stopping"}, nil
 		}
-		if v = Decide(s.standing(), before, answers); v.Do != Again {
+		self := s.standing()
+		self.BucketFault = s.bucketFault
+		if v = Decide(self, before, answers); v.Do != Again {
 			break
 		}
 		if n == maxAgain {
 			v = wait("other brokers answer each time at the same addresses: name each broker by itself in join")
 			break
 		}
-		s.look(ctx)
+		if order == nil || s.bucketFault == "" { // an operator does not wait for another timeout
+			s.look(ctx)
+		}
 		before = answers
 	}
 	switch v.Do {
@@ -356,7 +362,8 @@ func (s *Service) round(ctx context.Context, order *initOrder) (out Outcome, v V
 	return out, v, err
 }
 
-// look reads what the bucket tells of clusters. One that can't be read delays a founding and does not keep it up: what was read before counts on.
+// look reads the clusters that use the bucket. After a failure the previous
+// result is kept, and only an operator can bootstrap a cluster.
 func (s *Service) look(ctx context.Context) {
 	if s.deps.Recorded == nil {
 		return
@@ -373,8 +380,10 @@ func (s *Service) look(ctx context.Context) {
 	switch {
 	case err == nil:
 		s.recorded = found
-	case ctx.Err() == nil:
-		s.log.WarnContext(ctx, "the bucket does not say whether a cluster uses it: its brokers are not asked", "error", err)
+		s.bucketFault = ""
+	case ctx.Err() == nil && s.bucketFault == "": // the first error only: later ones differ in request ids
+		s.bucketFault = err.Error()
+		s.log.WarnContext(ctx, "the bucket cannot be read: automatic bootstrap waits for it", "error", err)
 	}
 }
 

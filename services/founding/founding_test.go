@@ -429,25 +429,21 @@ func TestBucketNamesTheCluster(t *testing.T) {
 	at := addresses(t, 2)
 	ctx := within(t, 20*time.Second)
 	other := storage.ClusterID{7}
-	founder := func(found []Record, err error) *peer {
+	founder := func(found []Record) *peer {
 		p := newPeer(t, 9, Config{RPC: at[0], Alone: true}, &memMarker{next: 9})
-		p.deps.Recorded = func(context.Context) ([]Record, error) { return found, err }
+		p.deps.Recorded = func(context.Context) ([]Record, error) { return found, nil }
 		return p
 	}
-	for name, c := range map[string]struct {
-		found []Record
-		err   error
-	}{
-		"nothing": {}, "this broker alone": {found: []Record{{other, at[:1]}}}, "an older build's cluster": {found: []Record{{Cluster: other}}},
-		"no answer": {err: storage.ErrUnavailable},
+	for name, found := range map[string][]Record{
+		"nothing": nil, "this broker alone": {{other, at[:1]}}, "an older build's cluster": {{Cluster: other}},
 	} {
-		p := founder(c.found, c.err)
-		if got := <-p.settle(ctx); got.err != nil || !got.out.Founded || len(got.out.Beside) != len(c.found) {
+		p := founder(found)
+		if got := <-p.settle(ctx); got.err != nil || !got.out.Founded || len(got.out.Beside) != len(found) {
 			t.Errorf("%s: %+v", name, got)
 		}
 		p.stop()
 	}
-	p := founder([]Record{{other, at}}, nil)
+	p := founder([]Record{{other, at}})
 	end := p.settle(ctx)
 	p.until(ctx, t, at[1]+" (of cluster "+other.String(), command(at[0], true))
 	newPeer(t, 2, Config{RPC: at[1]}, &memMarker{cluster: other}).Admits(&members{})
@@ -457,10 +453,33 @@ func TestBucketNamesTheCluster(t *testing.T) {
 	p.stop()
 
 	// Whom it waits for was recorded at another address meanwhile.
-	p = founder([]Record{{other, at[1:]}}, nil)
+	p = founder([]Record{{other, at[1:]}})
 	p.recorded = []Record{{other, addresses(t, 1)}}
 	if out, v, err := p.round(ctx, nil); err != nil || out.Cluster != other {
 		t.Errorf("%+v, %+v, %v", out, v, err)
+	}
+}
+
+// TestBootstrapWaitsForBucket: only the bucket's return or an operator ends the wait.
+func TestBootstrapWaitsForBucket(t *testing.T) {
+	inv.Covers(t, "INV-M11")
+	for _, order := range []*initOrder{nil, {done: make(chan initEnd, 1)}} {
+		at := addresses(t, 1)[0]
+		p := newPeer(t, 9, Config{RPC: at, Alone: true}, &memMarker{next: 9})
+		fault := storage.ErrUnavailable
+		p.deps.Recorded = func(context.Context) ([]Record, error) { return nil, fault }
+		for range 2 {
+			out, v, err := p.round(t.Context(), nil)
+			if err != nil || out.Founded || !strings.Contains(p.explain(v), command(at, false)) {
+				t.Fatalf("with an unreachable bucket: %+v, %+v, %v", out, v, err)
+			}
+		}
+		if order == nil {
+			fault = nil
+		}
+		if out, v, err := p.round(t.Context(), order); err != nil || !out.Founded {
+			t.Errorf("manual %v: %+v, %v", order != nil, v, err)
+		}
 	}
 }
 
