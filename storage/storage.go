@@ -238,7 +238,7 @@ const (
 	// FirstLevel is that of the first release: what was there then, and what has met no cluster yet.
 	FirstLevel Level = 1
 	// CurrentLevel is the highest that this build understands, and that of the clusters that it founds. In an older cluster it writes what that one's level has.
-	CurrentLevel Level = 3
+	CurrentLevel Level = 4
 )
 
 // ProducerID names a producer's stream: 128 random bits for unnamed ones. The zero value means none.

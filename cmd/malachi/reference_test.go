@@ -26,6 +26,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/journal"
 )
 
@@ -195,6 +196,12 @@ func limitsPage(*testing.T) string {
 		{"a cursor", size(storage.MaxCursorBytes)},
 		{"topics of a cluster", fmt.Sprint(metadata.MaxTopics) + " for each metadata group (`vnodes`)"},
 		{"segments of a topic", fmt.Sprint(metadata.MaxSegments) + ", those that wait for their deletion aside"},
+		{"consumer groups of a cluster", fmt.Sprint(metadata.MaxGroups) +
+			" for each metadata group (`vnodes`); one topic may have them all"},
+		{"a consumer group's name", fmt.Sprint(storage.MaxTopicName) + " characters"},
+		{"members of a consumer group", fmt.Sprint(group.MaxMembers)},
+		{"a member's session timeout", fmt.Sprintf("%d s (at least %d s)",
+			group.MaxSessionMS/1000, group.MinSessionMS/1000)},
 	} {
 		fmt.Fprintf(&out, "| %s | %s |\n", l[0], l[1])
 	}

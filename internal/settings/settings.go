@@ -171,6 +171,8 @@ var All = []Setting{
 	maxBytesField("split_bytes_per_second", "split a range that gets more than this each second, for a minute, such as 32MiB, or off", func(s *v1.PolicySettings) **v1.MaxBytes { return &s.SplitBytesPerSecond }),
 	maxCountField("split_records_per_second", "split a range that gets more records than this each second, for a minute, or off", func(s *v1.PolicySettings) **v1.MaxCount { return &s.SplitRecordsPerSecond }),
 	countField("max_ranges", "ranges that a topic has at most because of such splits, 1 to 2048; 1 for no such splits", func(s *v1.PolicySettings) **int32 { return &s.MaxRanges }),
+	maxAgeField("group_max_idle", "delete a consumer group that has had no members for this long, such as 7d, or off",
+		func(s *v1.PolicySettings) **v1.MaxAge { return &s.GroupMaxIdle }),
 }
 
 // KeepNothing tells whether settings delete every segment as soon as it is closed.

@@ -174,6 +174,7 @@ func settingsOf(p *v1.PolicySettings) (s root.Settings, faults []string) {
 	s.LocalRetentionMaxAge, faults = ageBound("local_retention_max_age", p.LocalRetentionMaxAge, faults)
 	s.LocalRetentionMaxBytes, faults = byteBound("local_retention_max_bytes", p.LocalRetentionMaxBytes, faults)
 	s.SplitBytesPerSecond, faults = byteBound("split_bytes_per_second", p.SplitBytesPerSecond, faults)
+	s.GroupMaxIdle, faults = ageBound("group_max_idle", p.GroupMaxIdle, faults)
 	s.SplitRecordsPerSecond, faults = countBound("split_records_per_second", p.SplitRecordsPerSecond, faults)
 	if p.GetTieringBucket() != "" {
 		t, err := bucketurl.Parse(p.GetTieringBucket())
@@ -194,7 +195,8 @@ func settings(s root.Settings) *v1.PolicySettings {
 		RetentionMaxBytes: byteBoundOf(s.RetentionMaxBytes), Tiering: s.Tiering, TieringBucket: s.TieringBucket, TieringStorageClass: s.TieringStorageClass,
 		TieringDelay: spanOf(s.TieringDelay), LocalRetentionMaxAge: ageBoundOf(s.LocalRetentionMaxAge),
 		LocalRetentionMaxBytes: byteBoundOf(s.LocalRetentionMaxBytes), SplitBytesPerSecond: byteBoundOf(s.SplitBytesPerSecond),
-		SplitRecordsPerSecond: countBoundOf(s.SplitRecordsPerSecond), MaxRanges: number[int, int32](s.MaxRanges)}
+		SplitRecordsPerSecond: countBoundOf(s.SplitRecordsPerSecond), MaxRanges: number[int, int32](s.MaxRanges),
+		GroupMaxIdle: ageBoundOf(s.GroupMaxIdle)}
 }
 
 func policy(st *root.State, p root.NamedPolicy) *v1.Policy {

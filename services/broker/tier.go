@@ -5,6 +5,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/replica/wire"
@@ -44,6 +45,22 @@ func (b *Broker) newTier() *tier.Service {
 			return b.router.Committed(ctx, seg)
 		},
 	})
+}
+
+// expireGroupsEvery is the interval at which idle consumer groups are checked.
+const expireGroupsEvery = 10 * time.Second
+
+// expireGroups deletes idle consumer groups until ctx ends. Like retention, it
+// is suspended while this broker's clock is not trusted.
+func (b *Broker) expireGroups(ctx context.Context) {
+	for pause.For(ctx, expireGroupsEvery) == nil {
+		if b.clockFault() != "" {
+			continue
+		}
+		if err := b.cp.ExpireGroups(ctx); err != nil && ctx.Err() == nil {
+			b.log.WarnContext(ctx, "failed to expire idle consumer groups; will retry", "error", err)
+		}
+	}
 }
 
 // examineBucket is a bucket's first fault on one line, or nothing.

@@ -103,7 +103,7 @@ func TestPolicy(t *testing.T) {
 		"segment_max_bytes": {"1GiB", "64 MB"}, "segment_max_age": {"90m", "2 hours"}, "retention_max_age": {"7 days", "off"}, "retention_max_bytes": {"off", "5000000000"},
 		"tiering": {"false", "true"}, "tiering_bucket": {"own", "own"}, "tiering_storage_class": {"STANDARD_IA", "own"}, "tiering_delay": {"0", "1h"},
 		"local_retention_max_age": {"1d", "off"}, "local_retention_max_bytes": {"2 GiB", "1000 MB"}, "split_bytes_per_second": {"off", "1MiB"}, "split_records_per_second": {"1000", "off"},
-		"max_ranges": {"16", "1"},
+		"max_ranges": {"16", "1"}, "group_max_idle": {"7d", "off"},
 	}
 	if names := slices.Sorted(maps.Keys(values)); len(names) != len(settings.All) {
 		t.Fatalf("%d settings are tried, of %d", len(names), len(settings.All))

@@ -54,6 +54,8 @@ func Encode(cmd Command) ([]byte, error) {
 		p.Body = &intrav1.MetadataCommand_ReplaceRanges{ReplaceRanges: replaceToProto(c)}
 	case *ChangeGroups:
 		p.Body = &intrav1.MetadataCommand_ChangeGroups{ChangeGroups: groupsToProto(c)}
+	case *ExpireGroups:
+		p.Body = &intrav1.MetadataCommand_ExpireGroups{ExpireGroups: expiryToProto(c)}
 	case *AdoptLevel:
 		p.Body = &intrav1.MetadataCommand_AdoptLevel{AdoptLevel: &intrav1.AdoptLevel{}}
 	default:
@@ -150,6 +152,8 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 		cmd = &AdoptLevel{Level: level}
 	case *intrav1.MetadataCommand_ChangeGroups:
 		cmd = d.groups(b.ChangeGroups)
+	case *intrav1.MetadataCommand_ExpireGroups:
+		cmd = d.decodeExpiry(b.ExpireGroups)
 	default:
 		if cmd = d.tier(b); cmd != nil {
 			break

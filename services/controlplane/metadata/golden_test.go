@@ -166,6 +166,7 @@ func goldenLogs() map[string][]Command {
 		"level1": goldenCommands(), "level1-replicas": goldenReplicaCommands(), "level1-policies": goldenPolicyCommands(), "level1-wanted": goldenWantedCommands(),
 		"level1-import": goldenImportCommands(), "level1-renew": goldenRenewCommands(), "level1-restored": goldenRestoredCommands(), "level1-times": goldenTimesCommands(),
 		"level1-places": goldenPlacesCommands(), "level3-ranges": goldenRangesCommands(), "level3-groups": goldenGroupsCommands(),
+		"level4-expiry": goldenExpiryCommands(),
 	}
 }
 

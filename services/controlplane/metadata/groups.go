@@ -56,6 +56,8 @@ func (*ChangeGroups) isCommand() {}
 type groupEntry struct {
 	GroupID
 	group *group.Group
+	// idleSince is set by ExpireGroups, and cleared by every change of the group.
+	idleSince storage.Time
 }
 
 func lessGroups(a, b groupEntry) bool {
@@ -112,7 +114,7 @@ func (s *state) changeGroup(c *GroupChange) GroupResult {
 	if now == nil {
 		s.groups.Delete(old)
 	} else {
-		s.groups.ReplaceOrInsert(groupEntry{id, now})
+		s.groups.ReplaceOrInsert(groupEntry{GroupID: id, group: now})
 	}
 	return GroupResult{Outcome: OutcomeOK, Changed: id}
 }
@@ -222,6 +224,7 @@ func (w *frameWriter) groups(st *state) {
 func groupToProto(e groupEntry) *intrav1.GroupRecord {
 	g := e.group
 	p := &intrav1.GroupRecord{TopicUid: e.Topic[:], Name: e.Name, Version: g.Version, Generation: g.Generation, Committed: int64(g.Committed)}
+	p.IdleSince = int64(e.idleSince)
 	place := map[group.MemberID]uint32{}
 	for i, m := range g.Members {
 		place[m.ID] = uint32(i) + 1
@@ -257,7 +260,8 @@ func (r *frameReader) groups(st *state, n uint64) error {
 		for _, at := range p.Positions {
 			g.Positions = append(g.Positions, group.Position{Position: d.position(at.GetAt(), id.Topic), Owner: member(at.GetOwner()), Next: member(at.GetNext()), Since: at.GetSince()})
 		}
-		if _, twice := st.groups.ReplaceOrInsert(groupEntry{id, g}); twice || d.bad || st.topic(id.Topic) == nil {
+		e := groupEntry{id, g, storage.Time(p.IdleSince)}
+		if _, twice := st.groups.ReplaceOrInsert(e); twice || d.bad || st.topic(id.Topic) == nil {
 			return corrupt("consumer group %.40q", p.Name)
 		}
 	}

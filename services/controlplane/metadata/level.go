@@ -26,6 +26,8 @@ func LevelOf(cmd Command) storage.Level {
 		return LevelReplace
 	case *ChangeGroups:
 		return LevelGroups
+	case *ExpireGroups:
+		return LevelExpiry
 	case *AdoptLevel:
 		return max(c.Level, LevelAdopt)
 	}

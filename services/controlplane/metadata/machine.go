@@ -212,6 +212,8 @@ func (s *state) apply(cmd Command) Result {
 		return s.importSegments(c)
 	case *FinishImport:
 		return s.finishImport(c)
+	case *ExpireGroups:
+		return s.expireGroups(c)
 	}
 	panic(fmt.Sprintf("metadata: no application of %T", cmd))
 }
@@ -255,6 +257,8 @@ func topicName(cmd Command) string {
 	case *ImportSegments:
 		return c.TopicName
 	case *FinishImport:
+		return c.TopicName
+	case *ExpireGroups:
 		return c.TopicName
 	}
 	return ""

@@ -34,7 +34,7 @@ type rules struct {
 
 // byLevel has the rules of each level, from the first on. Those of a level that was released stand for ever: other values are of a new one, and the constants of
 // this package are those of the newest.
-var byLevel = []rules{levelOne(), levelTwo(), levelThree()}
+var byLevel = []rules{levelOne(), levelTwo(), levelThree(), levelThree()}
 
 func levelOne() rules {
 	return rules{

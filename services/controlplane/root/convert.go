@@ -45,7 +45,8 @@ func policyUpdateToProto(c *UpdatePolicy) *intrav1.UpdatePolicy {
 		RetentionMaxAge: boundToProto(ch.RetentionMaxAge), RetentionMaxBytes: boundToProto(ch.RetentionMaxBytes),
 		Tiering: ch.Tiering, TieringBucket: ch.TieringBucket, TieringStorageClass: ch.TieringStorageClass, TieringDelay: (*int64)(ch.TieringDelay),
 		LocalRetentionMaxAge: boundToProto(ch.LocalRetentionMaxAge), LocalRetentionMaxBytes: boundToProto(ch.LocalRetentionMaxBytes),
-		SplitBytesPerSecond: boundToProto(ch.SplitBytesPerSecond), SplitRecordsPerSecond: boundToProto(ch.SplitRecordsPerSecond), MaxRanges: optionalUint32(ch.MaxRanges)}
+		SplitBytesPerSecond: boundToProto(ch.SplitBytesPerSecond), SplitRecordsPerSecond: boundToProto(ch.SplitRecordsPerSecond), MaxRanges: optionalUint32(ch.MaxRanges),
+		GroupMaxIdle: boundToProto(ch.GroupMaxIdle)}
 	if ch.Acks != nil {
 		p.Acks = intrav1.PolicyAcks(*ch.Acks)
 	}
@@ -219,7 +220,8 @@ func (d *decoder) policyUpdate(p *intrav1.UpdatePolicy) *UpdatePolicy {
 		RetentionMaxAge: boundFromProto[time.Duration](p.RetentionMaxAge), RetentionMaxBytes: boundFromProto[uint64](p.RetentionMaxBytes),
 		Tiering: p.Tiering, TieringBucket: p.TieringBucket, TieringStorageClass: p.TieringStorageClass, TieringDelay: (*time.Duration)(p.TieringDelay),
 		LocalRetentionMaxAge: boundFromProto[time.Duration](p.LocalRetentionMaxAge), LocalRetentionMaxBytes: boundFromProto[uint64](p.LocalRetentionMaxBytes),
-		SplitBytesPerSecond: boundFromProto[uint64](p.SplitBytesPerSecond), SplitRecordsPerSecond: boundFromProto[uint64](p.SplitRecordsPerSecond), MaxRanges: optionalInt(p.MaxRanges)}}
+		SplitBytesPerSecond: boundFromProto[uint64](p.SplitBytesPerSecond), SplitRecordsPerSecond: boundFromProto[uint64](p.SplitRecordsPerSecond), MaxRanges: optionalInt(p.MaxRanges),
+		GroupMaxIdle: boundFromProto[time.Duration](p.GroupMaxIdle)}}
 	if a := d.acks(p.Acks); a != 0 {
 		c.Change.Acks = &a
 	}

@@ -36,6 +36,7 @@ type Settings struct {
 	SplitBytesPerSecond    *tiering.Limit[uint64]
 	SplitRecordsPerSecond  *tiering.Limit[uint64]
 	MaxRanges              *int
+	GroupMaxIdle           *tiering.Limit[time.Duration]
 }
 
 // setting is one field of Settings.
@@ -72,6 +73,7 @@ var settings = []setting{
 	settingAt(3, "split_bytes_per_second", func(s *Settings) **tiering.Limit[uint64] { return &s.SplitBytesPerSecond }),
 	settingAt(3, "split_records_per_second", func(s *Settings) **tiering.Limit[uint64] { return &s.SplitRecordsPerSecond }),
 	settingAt(3, "max_ranges", func(s *Settings) **int { return &s.MaxRanges }),
+	settingAt(4, "group_max_idle", func(s *Settings) **tiering.Limit[time.Duration] { return &s.GroupMaxIdle }),
 }
 
 // SettingNames are the names of all settings, in the order in which people see them.
@@ -126,6 +128,7 @@ func (s Settings) over(p Policy) Policy {
 	set(&p.SplitBytesPerSecond, s.SplitBytesPerSecond)
 	set(&p.SplitRecordsPerSecond, s.SplitRecordsPerSecond)
 	set(&p.MaxRanges, s.MaxRanges)
+	set(&p.GroupMaxIdle, s.GroupMaxIdle)
 	return p
 }
 
@@ -142,7 +145,8 @@ func (p Policy) Values() Settings {
 		Placement: &p.Placement, SegmentMaxBytes: &p.SegmentMaxBytes, SegmentMaxAge: &p.SegmentMaxAge, RetentionMaxAge: &p.RetentionMaxAge,
 		RetentionMaxBytes: &p.RetentionMaxBytes, Tiering: &p.Tiering, TieringBucket: &p.TieringBucket, TieringStorageClass: &p.TieringStorageClass,
 		TieringDelay: &p.TieringDelay, LocalRetentionMaxAge: &p.LocalRetentionMaxAge, LocalRetentionMaxBytes: &p.LocalRetentionMaxBytes,
-		SplitBytesPerSecond: &p.SplitBytesPerSecond, SplitRecordsPerSecond: &p.SplitRecordsPerSecond, MaxRanges: &p.MaxRanges}
+		SplitBytesPerSecond: &p.SplitBytesPerSecond, SplitRecordsPerSecond: &p.SplitRecordsPerSecond, MaxRanges: &p.MaxRanges,
+		GroupMaxIdle: &p.GroupMaxIdle}
 }
 
 // NamedPolicy is a policy as it was written, and as it is in effect.
@@ -169,6 +173,7 @@ func (s *State) PolicyOf(name string) (Policy, bool) {
 	}
 	p := s.Policy
 	off := Policy{unresolved: true}
+	p.GroupMaxIdle = off.GroupMaxIdle
 	p.RetentionMaxAge, p.RetentionMaxBytes, p.Tiering = off.RetentionMaxAge, off.RetentionMaxBytes, false
 	p.SplitBytesPerSecond, p.SplitRecordsPerSecond = off.SplitBytesPerSecond, off.SplitRecordsPerSecond
 	p.LocalRetentionMaxAge, p.LocalRetentionMaxBytes, p.unresolved = off.LocalRetentionMaxAge, off.LocalRetentionMaxBytes, true

@@ -20,7 +20,8 @@ func everySetting() Settings {
 	return Settings{ReplicationFactor: ptr(1), MinReplicas: ptr(1), Acks: ptr(AcksAll), SpreadBy: ptr(""), MinDomains: ptr(1), Placement: ptr(PlacementSoft),
 		SegmentMaxBytes: ptr(uint64(64 << 10)), SegmentMaxAge: ptr(time.Minute), RetentionMaxAge: age(0), RetentionMaxBytes: size(1 << 30),
 		Tiering: ptr(false), TieringBucket: ptr("s3://b/p"), TieringStorageClass: ptr("STANDARD_IA"), TieringDelay: ptr(time.Second),
-		LocalRetentionMaxAge: age(0), LocalRetentionMaxBytes: size(0), SplitBytesPerSecond: size(1 << 20), SplitRecordsPerSecond: size(1000), MaxRanges: ptr(8)}
+		LocalRetentionMaxAge: age(0), LocalRetentionMaxBytes: size(0), SplitBytesPerSecond: size(1 << 20), SplitRecordsPerSecond: size(1000), MaxRanges: ptr(8),
+		GroupMaxIdle: age(time.Hour)}
 }
 
 // firstSettings are those of everySetting that the first level has.
@@ -48,7 +49,9 @@ func TestEverySettingIsInheritedByItself(t *testing.T) {
 			values["off"] = p
 			zero := reflect.New(whole.Field(i).Type.Elem())
 			zero.Elem().FieldByName("On").SetBool(true)
-			values["zero"] = zero
+			if f.name != "group_max_idle" { // which refuses zero
+				values["zero"] = zero
+			}
 		}
 		effects := map[any]string{}
 		for name, v := range values {

@@ -68,6 +68,9 @@ type Policy struct {
 	SplitRecordsPerSecond tiering.Limit[uint64]
 	MaxRanges             int
 
+	// GroupMaxIdle is how long a consumer group without members is kept.
+	GroupMaxIdle tiering.Limit[time.Duration]
+
 	unresolved bool
 }
 
@@ -128,6 +131,8 @@ func (r *rules) faults(p Policy) []string {
 	fault(p.Placement != PlacementSoft && p.Placement != PlacementHard, "placement: want soft or hard")
 	fault(p.Placement == PlacementHard && p.SpreadBy == "", "placement hard: spread_by names no attribute")
 	fault(r.maxRanges > 0 && (p.MaxRanges < 1 || p.MaxRanges > r.maxRanges), "max_ranges %d: want 1 to %d", p.MaxRanges, r.maxRanges)
+	fault(p.GroupMaxIdle.On && p.GroupMaxIdle.Value < time.Second, "group_max_idle %v: want 1s or more, or off",
+		p.GroupMaxIdle.Value)
 	return slices.Concat(out, r.segmentFaults(p.SegmentMaxBytes, p.SegmentMaxAge), r.tierFaults(p))
 }
 

@@ -22,6 +22,7 @@ func TestPolicyWords(t *testing.T) {
 		"retention_max_bytes": {"3GiB", "0B", "off"}, "tiering": {"on", "off"}, "tiering_bucket": {"s3://b", "own"}, "tiering_storage_class": {"GLACIER", "own"},
 		"tiering_delay": {"1d2h", "0s"}, "local_retention_max_age": {"200ms", "0s", "off"}, "local_retention_max_bytes": {"64MB", "0B", "off"},
 		"split_bytes_per_second": {"64MiB", "0B", "off"}, "split_records_per_second": {"5000", "0", "off"}, "max_ranges": {"16", "0"},
+		"group_max_idle": {"7d", "0s", "off"},
 	}
 	var names []string
 	for _, f := range settings.All {

@@ -2152,7 +2152,9 @@ type PolicySettings struct {
 	SplitBytesPerSecond   *MaxBytes `protobuf:"bytes,17,opt,name=split_bytes_per_second,json=splitBytesPerSecond,proto3" json:"split_bytes_per_second,omitempty"`
 	SplitRecordsPerSecond *MaxCount `protobuf:"bytes,18,opt,name=split_records_per_second,json=splitRecordsPerSecond,proto3" json:"split_records_per_second,omitempty"`
 	// How many ranges a topic has at most because of such splits, 1 to 2048. 1: none is split by itself.
-	MaxRanges     *int32 `protobuf:"varint,19,opt,name=max_ranges,json=maxRanges,proto3,oneof" json:"max_ranges,omitempty"`
+	MaxRanges *int32 `protobuf:"varint,19,opt,name=max_ranges,json=maxRanges,proto3,oneof" json:"max_ranges,omitempty"`
+	// Delete a consumer group that has had no members for this long. Off by default; needs feature level 4.
+	GroupMaxIdle  *MaxAge `protobuf:"bytes,20,opt,name=group_max_idle,json=groupMaxIdle,proto3" json:"group_max_idle,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2318,6 +2320,13 @@ func (x *PolicySettings) GetMaxRanges() int32 {
 		return *x.MaxRanges
 	}
 	return 0
+}
+
+func (x *PolicySettings) GetGroupMaxIdle() *MaxAge {
+	if x != nil {
+		return x.GroupMaxIdle
+	}
+	return nil
 }
 
 // A bound on an age that is set.
@@ -4113,7 +4122,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x19ListBlockedRangesResponse\x120\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x18.malachi.v1.BlockedRangeR\x06ranges\x12+\n" +
 	"\x11unanswered_vnodes\x18\x02 \x03(\x05R\x10unansweredVnodes\x12&\n" +
-	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xc3\t\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xfd\t\n" +
 	"\x0ePolicySettings\x122\n" +
 	"\x12replication_factor\x18\x01 \x01(\x05H\x00R\x11replicationFactor\x88\x01\x01\x12&\n" +
 	"\fmin_replicas\x18\x02 \x01(\x05H\x01R\vminReplicas\x88\x01\x01\x12\x17\n" +
@@ -4137,7 +4146,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x18split_records_per_second\x18\x12 \x01(\v2\x14.malachi.v1.MaxCountR\x15splitRecordsPerSecond\x12\"\n" +
 	"\n" +
 	"max_ranges\x18\x13 \x01(\x05H\n" +
-	"R\tmaxRanges\x88\x01\x01B\x15\n" +
+	"R\tmaxRanges\x88\x01\x01\x128\n" +
+	"\x0egroup_max_idle\x18\x14 \x01(\v2\x12.malachi.v1.MaxAgeR\fgroupMaxIdleB\x15\n" +
 	"\x13_replication_factorB\x0f\n" +
 	"\r_min_replicasB\a\n" +
 	"\x05_acksB\f\n" +
@@ -4435,91 +4445,92 @@ var file_malachi_v1_admin_proto_depIdxs = []int32{
 	32, // 36: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
 	32, // 37: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
 	33, // 38: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	68, // 39: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	30, // 40: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	30, // 41: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	63, // 42: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	65, // 43: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	34, // 44: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	30, // 45: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	34, // 46: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	34, // 47: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	30, // 48: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	34, // 49: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	30, // 50: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	65, // 51: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	47, // 52: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	48, // 53: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	48, // 54: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	48, // 55: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	25, // 56: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	21, // 57: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	55, // 58: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	3,  // 59: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	5,  // 60: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	7,  // 61: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	14, // 62: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	17, // 63: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	19, // 64: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	28, // 65: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	22, // 66: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	35, // 67: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	37, // 68: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	39, // 69: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	41, // 70: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	43, // 71: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	45, // 72: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	49, // 73: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	51, // 74: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	53, // 75: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	10, // 76: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	12, // 77: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	56, // 78: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	69, // 79: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	70, // 80: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	71, // 81: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	72, // 82: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	73, // 83: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	74, // 84: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	75, // 85: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	76, // 86: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	77, // 87: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	78, // 88: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	4,  // 89: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	6,  // 90: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	8,  // 91: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	16, // 92: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	18, // 93: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	20, // 94: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	29, // 95: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	23, // 96: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	36, // 97: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	38, // 98: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	40, // 99: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	42, // 100: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	44, // 101: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	46, // 102: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	50, // 103: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	52, // 104: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	54, // 105: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	11, // 106: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	13, // 107: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	57, // 108: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	79, // 109: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	80, // 110: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	81, // 111: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	82, // 112: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	83, // 113: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	84, // 114: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	85, // 115: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	86, // 116: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	87, // 117: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	88, // 118: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	89, // [89:119] is the sub-list for method output_type
-	59, // [59:89] is the sub-list for method input_type
-	59, // [59:59] is the sub-list for extension type_name
-	59, // [59:59] is the sub-list for extension extendee
-	0,  // [0:59] is the sub-list for field type_name
+	31, // 39: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	68, // 40: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	30, // 41: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	30, // 42: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	63, // 43: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	65, // 44: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	34, // 45: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	30, // 46: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	34, // 47: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	34, // 48: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	30, // 49: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	34, // 50: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	30, // 51: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	65, // 52: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	47, // 53: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	48, // 54: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	48, // 55: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	48, // 56: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	25, // 57: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	21, // 58: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	55, // 59: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	3,  // 60: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	5,  // 61: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	7,  // 62: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	14, // 63: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	17, // 64: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	19, // 65: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	28, // 66: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	22, // 67: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	35, // 68: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	37, // 69: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	39, // 70: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	41, // 71: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	43, // 72: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	45, // 73: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	49, // 74: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	51, // 75: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	53, // 76: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	10, // 77: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	12, // 78: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	56, // 79: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	69, // 80: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	70, // 81: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	71, // 82: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	72, // 83: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	73, // 84: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	74, // 85: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	75, // 86: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	76, // 87: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	77, // 88: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	78, // 89: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	4,  // 90: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	6,  // 91: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	8,  // 92: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	16, // 93: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	18, // 94: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	20, // 95: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	29, // 96: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	23, // 97: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	36, // 98: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	38, // 99: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	40, // 100: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	42, // 101: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	44, // 102: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	46, // 103: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	50, // 104: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	52, // 105: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	54, // 106: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	11, // 107: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	13, // 108: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	57, // 109: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	79, // 110: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	80, // 111: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	81, // 112: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	82, // 113: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	83, // 114: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	84, // 115: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	85, // 116: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	86, // 117: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	87, // 118: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	88, // 119: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	90, // [90:120] is the sub-list for method output_type
+	60, // [60:90] is the sub-list for method input_type
+	60, // [60:60] is the sub-list for extension type_name
+	60, // [60:60] is the sub-list for extension extendee
+	0,  // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }

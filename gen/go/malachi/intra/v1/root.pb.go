@@ -1693,8 +1693,10 @@ type UpdatePolicy struct {
 	SplitBytesPerSecond   *PolicyBound `protobuf:"bytes,22,opt,name=split_bytes_per_second,json=splitBytesPerSecond,proto3" json:"split_bytes_per_second,omitempty"`
 	SplitRecordsPerSecond *PolicyBound `protobuf:"bytes,23,opt,name=split_records_per_second,json=splitRecordsPerSecond,proto3" json:"split_records_per_second,omitempty"`
 	MaxRanges             *uint32      `protobuf:"varint,24,opt,name=max_ranges,json=maxRanges,proto3,oneof" json:"max_ranges,omitempty"`
-	unknownFields         protoimpl.UnknownFields
-	sizeCache             protoimpl.SizeCache
+	// From level 4.
+	GroupMaxIdle  *PolicyBound `protobuf:"bytes,25,opt,name=group_max_idle,json=groupMaxIdle,proto3" json:"group_max_idle,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdatePolicy) Reset() {
@@ -1893,6 +1895,13 @@ func (x *UpdatePolicy) GetMaxRanges() uint32 {
 		return *x.MaxRanges
 	}
 	return 0
+}
+
+func (x *UpdatePolicy) GetGroupMaxIdle() *PolicyBound {
+	if x != nil {
+		return x.GroupMaxIdle
+	}
+	return nil
 }
 
 // A bound that is set: off, or at a value, which may be 0. Bytes, nanoseconds or records.
@@ -2630,7 +2639,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"generation\"M\n" +
 	"\x0eRetireReplicas\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12+\n" +
-	"\x11expect_generation\x18\x02 \x01(\rR\x10expectGeneration\"\xac\v\n" +
+	"\x11expect_generation\x18\x02 \x01(\rR\x10expectGeneration\"\xf4\v\n" +
 	"\fUpdatePolicy\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12%\n" +
 	"\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x122\n" +
@@ -2659,7 +2668,8 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x18split_records_per_second\x18\x17 \x01(\v2 .malachi.internal.v1.PolicyBoundR\x15splitRecordsPerSecond\x12\"\n" +
 	"\n" +
 	"max_ranges\x18\x18 \x01(\rH\n" +
-	"R\tmaxRanges\x88\x01\x01B\x15\n" +
+	"R\tmaxRanges\x88\x01\x01\x12F\n" +
+	"\x0egroup_max_idle\x18\x19 \x01(\v2 .malachi.internal.v1.PolicyBoundR\fgroupMaxIdleB\x15\n" +
 	"\x13_replication_factorB\x0f\n" +
 	"\r_min_replicasB\f\n" +
 	"\n" +
@@ -2848,21 +2858,22 @@ var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	23, // 29: malachi.internal.v1.UpdatePolicy.local_retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
 	23, // 30: malachi.internal.v1.UpdatePolicy.split_bytes_per_second:type_name -> malachi.internal.v1.PolicyBound
 	23, // 31: malachi.internal.v1.UpdatePolicy.split_records_per_second:type_name -> malachi.internal.v1.PolicyBound
-	22, // 32: malachi.internal.v1.PolicyRecord.settings:type_name -> malachi.internal.v1.UpdatePolicy
-	3,  // 33: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
-	31, // 34: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
-	13, // 35: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
-	0,  // 36: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
-	30, // 37: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
-	27, // 38: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
-	28, // 39: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
-	25, // 40: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
-	10, // 41: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
-	42, // [42:42] is the sub-list for method output_type
-	42, // [42:42] is the sub-list for method input_type
-	42, // [42:42] is the sub-list for extension type_name
-	42, // [42:42] is the sub-list for extension extendee
-	0,  // [0:42] is the sub-list for field type_name
+	23, // 32: malachi.internal.v1.UpdatePolicy.group_max_idle:type_name -> malachi.internal.v1.PolicyBound
+	22, // 33: malachi.internal.v1.PolicyRecord.settings:type_name -> malachi.internal.v1.UpdatePolicy
+	3,  // 34: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
+	31, // 35: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
+	13, // 36: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
+	0,  // 37: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
+	30, // 38: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
+	27, // 39: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
+	28, // 40: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
+	25, // 41: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
+	10, // 42: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
+	43, // [43:43] is the sub-list for method output_type
+	43, // [43:43] is the sub-list for method input_type
+	43, // [43:43] is the sub-list for extension type_name
+	43, // [43:43] is the sub-list for extension extendee
+	0,  // [0:43] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_root_proto_init() }

@@ -1,0 +1,51 @@
+package controlplane
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+)
+
+// ExpireGroups applies group_max_idle once to the topics whose metadata this
+// broker leads. It stops at the first error; the caller retries periodically.
+func (c *ControlPlane) ExpireGroups(ctx context.Context) error {
+	for _, r := range c.routes.Load().vnodes {
+		if !c.Leader(r.vnode) {
+			continue
+		}
+		view := r.view.Load()
+		for t := range view.Topics {
+			if err := c.expireTopicGroups(ctx, view, t); err != nil {
+				return fmt.Errorf("expire consumer groups of topic %s: %w", t.Name, err)
+			}
+		}
+	}
+	return nil
+}
+
+func (c *ControlPlane) expireTopicGroups(ctx context.Context, view *metadata.View, t *metadata.Topic) error {
+	cached, _ := c.root.state.Load().PolicyOf(t.Policy)
+	if !cached.GroupMaxIdle.On {
+		return nil
+	}
+	cmd := &metadata.ExpireGroups{TopicName: t.Name, Topic: t.UID, Policy: t.Policy, Time: c.now(),
+		MaxIdle: storage.Time(cached.GroupMaxIdle.Value)}
+	marked, deleted := view.PreviewExpiry(cmd)
+	if marked+deleted == 0 {
+		return nil
+	}
+	st, err := c.readRoot(ctx) // a cached policy justifies no deletion
+	if err != nil {
+		return err
+	}
+	if fresh, _ := st.PolicyOf(t.Policy); fresh.GroupMaxIdle != cached.GroupMaxIdle {
+		return nil
+	}
+	err = c.command(ctx, t.Name, cmd)
+	if err == nil && deleted > 0 {
+		c.log.InfoContext(ctx, "idle consumer groups expired", "topic", t.Name, "groups", deleted)
+	}
+	return err
+}

@@ -1,0 +1,73 @@
+package metadata
+
+import (
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/storage"
+)
+
+// LevelExpiry is the level that introduced ExpireGroups.
+const LevelExpiry storage.Level = 4
+
+// ExpireGroups marks a topic's memberless groups as idle since Time, and deletes
+// those that were marked at least MaxIdle before it. Every change of a group
+// clears its mark, so a group that is used concurrently is never deleted.
+type ExpireGroups struct {
+	TopicName string
+	Topic     storage.TopicUID
+	// Policy is where MaxIdle was read. The topic must still be bound to it.
+	Policy        string
+	Time, MaxIdle storage.Time
+}
+
+func (*ExpireGroups) isCommand() {}
+
+// PreviewExpiry counts the groups that c would mark and delete.
+func (v *View) PreviewExpiry(c *ExpireGroups) (marked, deleted int) {
+	unmarked, expired := v.st.findIdleGroups(c)
+	return len(unmarked), len(expired)
+}
+
+func (s *state) findIdleGroups(c *ExpireGroups) (unmarked, expired []groupEntry) {
+	s.eachGroup(c.Topic, "", func(e groupEntry) bool {
+		switch {
+		case len(e.group.Members) > 0:
+		case e.idleSince == 0:
+			unmarked = append(unmarked, e)
+		case c.Time-e.idleSince >= c.MaxIdle:
+			expired = append(expired, e)
+		}
+		return true
+	})
+	return unmarked, expired
+}
+
+func (s *state) expireGroups(c *ExpireGroups) Result {
+	t, refused := s.named(c.TopicName, c.Topic)
+	switch {
+	case t == nil:
+		return refused
+	case c.Time <= 0 || c.MaxIdle <= 0:
+		return refuse(OutcomeInvalid, "no time or idle limit")
+	case t.Policy != c.Policy:
+		return refuse(OutcomeConflict, "the topic is bound to another policy")
+	}
+	unmarked, expired := s.findIdleGroups(c)
+	for _, e := range unmarked {
+		e.idleSince = c.Time
+		s.groups.ReplaceOrInsert(e)
+	}
+	for _, e := range expired {
+		s.groups.Delete(e)
+	}
+	return Result{Outcome: OutcomeOK, Already: len(unmarked)+len(expired) == 0}
+}
+
+func expiryToProto(c *ExpireGroups) *intrav1.ExpireGroups {
+	return &intrav1.ExpireGroups{TopicName: c.TopicName, TopicUid: c.Topic[:], Policy: c.Policy,
+		Time: int64(c.Time), MaxIdle: int64(c.MaxIdle)}
+}
+
+func (d *decoder) decodeExpiry(p *intrav1.ExpireGroups) *ExpireGroups {
+	return &ExpireGroups{TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), Policy: p.Policy,
+		Time: storage.Time(p.Time), MaxIdle: storage.Time(p.MaxIdle)}
+}
