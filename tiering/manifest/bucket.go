@@ -296,10 +296,14 @@ func read(ctx context.Context, b objectstore.Bucket, key string) (_ []byte, err 
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, body.Close()) }()
-	if info.Size > MaxBytes {
-		return nil, fmt.Errorf("object %q has %d bytes, a manifest at most %d: %w", key, info.Size, MaxBytes, storage.ErrCorrupt)
+	limit := int64(MaxBytes)
+	if strings.HasSuffix(key, groupsSuffix) {
+		limit = maxChunkedBytes
 	}
-	return io.ReadAll(io.LimitReader(body, MaxBytes+1)) // grows with what arrives, not with what was announced
+	if info.Size > limit {
+		return nil, fmt.Errorf("object %q has %d bytes, a manifest at most %d: %w", key, info.Size, limit, storage.ErrCorrupt)
+	}
+	return io.ReadAll(io.LimitReader(body, limit+1)) // grows with what arrives, not with what was announced
 }
 
 // NewestReadable is a topic's newest manifest, or, if that is damaged, the newest before it that can be read, with a note that says so: a person decides

@@ -87,7 +87,6 @@ func DecodeCluster(b []byte) (*Cluster, error) {
 
 // seal puts a body into a file.
 func seal(kind uint16, body proto.Message) ([]byte, error) {
-	le := binary.LittleEndian
 	b := make([]byte, headBytes, headBytes+proto.Size(body)+4)
 	b, err := deterministic.MarshalAppend(b, body)
 	if err != nil {
@@ -96,11 +95,17 @@ func seal(kind uint16, body proto.Message) ([]byte, error) {
 	if err := bounded(body.ProtoReflect().Descriptor(), b[headBytes:]); err != nil || len(b)+4 > MaxBytes {
 		return nil, fmt.Errorf("manifest of %d bytes: at most %d, and %d parts: %w", len(b)+4, MaxBytes, maxMessages, storage.ErrTooLarge)
 	}
+	return finishFile(b, formatVersion, kind), nil
+}
+
+// finishFile fills in the head that b has room for, and appends the CRC.
+func finishFile(b []byte, version, kind uint16) []byte {
+	le := binary.LittleEndian
 	le.PutUint64(b, magic)
-	le.PutUint16(b[8:], formatVersion)
+	le.PutUint16(b[8:], version)
 	le.PutUint16(b[10:], kind)
 	le.PutUint32(b[12:], uint32(len(b)+4))
-	return le.AppendUint32(b, crc32.Checksum(b, castagnoli)), nil
+	return le.AppendUint32(b, crc32.Checksum(b, castagnoli))
 }
 
 // open verifies a file and reads its body. The CRC comes before the version, so that a flipped bit is damage and not a newer format.

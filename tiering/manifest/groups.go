@@ -36,8 +36,8 @@ func (g *Groups) Ref() Ref {
 
 // Check reports the first reason why g may not be written: storage.ErrInvalid.
 func (g *Groups) Check() error {
-	if g.Cluster.IsZero() || g.Topic.IsZero() || g.Version == 0 || len(g.Groups) > MaxGroups {
-		return invalid("no cluster, topic or version, or more than %d groups", MaxGroups)
+	if g.Cluster.IsZero() || g.Topic.IsZero() || g.Version == 0 {
+		return invalid("no cluster, topic or version")
 	}
 	for i := range g.Groups {
 		p := &g.Groups[i]
@@ -56,9 +56,17 @@ func (g *Groups) Encode() ([]byte, error) {
 	if err := g.Check(); err != nil {
 		return nil, fmt.Errorf("groups of topic %s: %w", g.Topic, err)
 	}
+	if !NeedsChunks(g.Groups) {
+		return g.encodeChunk(g.Groups)
+	}
+	return g.encodeChunked()
+}
+
+// encodeChunk returns a version 1 file with some of g's groups.
+func (g *Groups) encodeChunk(groups []GroupPlace) ([]byte, error) {
 	p := &intrav1.GroupsManifest{ClusterId: g.Cluster[:], TopicUid: g.Topic[:], Version: g.Version}
-	for i := range g.Groups {
-		at := &g.Groups[i]
+	for i := range groups {
+		at := &groups[i]
 		p.Groups = append(p.Groups, &intrav1.GroupPlace{Name: at.Name, Generation: at.Generation, Frontier: cursorToProto(&at.Frontier), CommitTime: int64(at.Committed)})
 	}
 	return seal(kindGroups, p)
@@ -66,6 +74,22 @@ func (g *Groups) Encode() ([]byte, error) {
 
 // DecodeGroups reads what Groups.Encode wrote. Errors: storage.ErrCorrupt, storage.ErrNewerFormat.
 func DecodeGroups(b []byte) (*Groups, error) {
+	decode := decodeChunk
+	if isChunked(b) {
+		decode = decodeChunked
+	}
+	g, err := decode(b)
+	if err != nil {
+		return nil, err
+	}
+	if err := g.Check(); err != nil {
+		return nil, fmt.Errorf("manifest: %w: %w", storage.ErrCorrupt, err)
+	}
+	return g, nil
+}
+
+// decodeChunk reads a version 1 file. The caller checks the result.
+func decodeChunk(b []byte) (*Groups, error) {
 	var p intrav1.GroupsManifest
 	if err := open(b, kindGroups, &p); err != nil {
 		return nil, err
@@ -78,9 +102,6 @@ func DecodeGroups(b []byte) (*Groups, error) {
 	}
 	if d.bad {
 		return nil, corrupt("malformed groups")
-	}
-	if err := g.Check(); err != nil {
-		return nil, fmt.Errorf("manifest: %w: %w", storage.ErrCorrupt, err)
 	}
 	return g, nil
 }

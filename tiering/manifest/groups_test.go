@@ -2,6 +2,8 @@ package manifest
 
 import (
 	"errors"
+	"fmt"
+	"slices"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
@@ -110,4 +112,54 @@ func TestLateWriterOfGroups(t *testing.T) {
 			write(0)
 		}
 	})
+}
+
+// TestAnyNumberOfGroups crosses both limits of a version 1 file.
+func TestAnyNumberOfGroups(t *testing.T) {
+	for _, c := range []struct {
+		groups  int
+		depth   uint8
+		chunked bool
+	}{{MaxGroups, 0, false}, {MaxGroups + 1, 0, true}, {100_000, 0, true}, {520, 11, true}} {
+		at := placeAt("", 5)
+		at.Frontier.Positions = nil
+		for i := range uint32(1) << c.depth {
+			p := frontier.Position{Range: rid(7, i), Slice: storage.Slice{Prefix: i, Depth: c.depth}, Offset: 5}
+			at.Frontier.Positions = append(at.Frontier.Positions, p)
+		}
+		want := &Groups{Cluster: theCluster, Topic: theTopic, Version: 1}
+		for i := range c.groups {
+			at.Name = fmt.Sprintf("pod-%06d", i)
+			want.Groups = append(want.Groups, at)
+		}
+		file := encode(t, want)
+		got, err := DecodeGroups(file)
+		if err != nil || isChunked(file) != c.chunked {
+			t.Fatalf("%+v: chunked %v, %v", c, isChunked(file), err)
+		}
+		if !slices.EqualFunc(got.Groups, want.Groups, func(a, b GroupPlace) bool {
+			return a.Name == b.Name && slices.Equal(a.Frontier.Positions, b.Frontier.Positions)
+		}) {
+			t.Errorf("%+v: the decoded groups differ", c)
+		}
+	}
+}
+
+func TestMalformedChunks(t *testing.T) {
+	wrap := func(chunks ...[]byte) []byte {
+		return finishFile(append(make([]byte, headBytes), slices.Concat(chunks...)...), chunkedVersion, kindGroups)
+	}
+	one := encode(t, sampleGroups(4))
+	if _, err := DecodeGroups(wrap(one)); err != nil {
+		t.Fatal(err)
+	}
+	for name, file := range map[string][]byte{
+		"no chunk": wrap(), "short head": wrap(one, one[:9]), "short chunk": wrap(one[:40]),
+		"duplicate groups": wrap(one, one), "truncated": wrap(one)[:len(one)],
+		"mixed versions": wrap(one, encode(t, &Groups{Cluster: theCluster, Topic: theTopic, Version: 5})),
+	} {
+		if _, err := DecodeGroups(file); !errors.Is(err, storage.ErrCorrupt) {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
 }

@@ -20,7 +20,7 @@ const (
 	MaxBytes       = 64 << 20 // the whole file
 	MaxRanges      = 1 << 16  // of a topic, stubs included
 	MaxSegments    = 250_000  // of a topic
-	MaxGroups      = 10_000   // of a topic
+	MaxGroups      = 10_000   // of a version 1 file; more take a chunked one
 	MaxLabels      = 256
 	MaxLabelKey    = 256
 	MaxLabelValue  = 4096

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"sync"
@@ -149,12 +150,9 @@ func (s *Service) dropGroups(ctx context.Context, b *buckets.Bucket, topic stora
 
 // places reads where the groups of a topic stand.
 func (s *Service) places(ctx context.Context, t *metadata.Topic) (groups []controlplane.NamedGroup, out []manifest.GroupPlace, err error) {
-	groups, more, err := s.deps.ControlPlane.GroupsOf(ctx, t.Name, "", "", manifest.MaxGroups)
+	groups, _, err = s.deps.ControlPlane.GroupsOf(ctx, t.Name, "", "", math.MaxInt)
 	if err != nil {
 		return nil, nil, err
-	}
-	if more {
-		return nil, nil, fmt.Errorf("topic %s has more than %d consumer groups: %w", t.Name, manifest.MaxGroups, storage.ErrTooLarge)
 	}
 	for _, g := range groups {
 		if g.Topic.UID != t.UID {
@@ -162,6 +160,10 @@ func (s *Service) places(ctx context.Context, t *metadata.Topic) (groups []contr
 		}
 		f := group.Part(g.Group, func(*group.Position) bool { return true })
 		out = append(out, manifest.GroupPlace{Group: manifest.Group{Name: g.Name, Generation: g.Generation, Frontier: f}, Committed: g.Committed})
+	}
+	if level := s.topics.State().Level; level < manifest.LevelChunks && manifest.NeedsChunks(out) {
+		tooLow := &controlplane.LevelError{Needs: manifest.LevelChunks, Cluster: level}
+		return nil, nil, fmt.Errorf("back up %d consumer groups of topic %s: %w", len(out), t.Name, tooLow)
 	}
 	return groups, out, nil
 }

@@ -1,0 +1,78 @@
+package manifest
+
+import (
+	"encoding/binary"
+	"hash/crc32"
+
+	"github.com/malachilog/malachi/storage"
+)
+
+// LevelChunks is the feature level from which groups may be written in chunks.
+const LevelChunks storage.Level = 4
+
+const (
+	chunkedVersion = 2
+	// maxChunkedBytes exceeds what the metadata accepts: 100,000 groups with
+	// 2,048 positions each take less than half of it.
+	maxChunkedBytes = 16 << 30
+)
+
+// NeedsChunks reports whether groups exceed a version 1 file.
+func NeedsChunks(groups []GroupPlace) bool { return countFitting(groups) < len(groups) }
+
+// countFitting returns how many of the first groups fit a version 1 file. Within
+// maxMessages, positions and names cannot reach MaxBytes.
+func countFitting(groups []GroupPlace) int {
+	messages := 0
+	for i := range groups {
+		messages += 2 + len(groups[i].Frontier.Positions) // the group, its cursor, and the positions
+		if i == MaxGroups || i > 0 && messages > maxMessages {
+			return i
+		}
+	}
+	return len(groups)
+}
+
+func (g *Groups) encodeChunked() ([]byte, error) {
+	file := make([]byte, headBytes)
+	for rest := g.Groups; len(rest) > 0; {
+		n := countFitting(rest)
+		chunk, err := g.encodeChunk(rest[:n])
+		if err != nil {
+			return nil, err
+		}
+		file = append(file, chunk...)
+		rest = rest[n:]
+	}
+	return finishFile(file, chunkedVersion, kindGroups), nil
+}
+
+// isChunked reports whether b is an undamaged file of chunked groups.
+func isChunked(b []byte) bool {
+	le, n := binary.LittleEndian, len(b)
+	return n >= headBytes+4 && le.Uint64(b) == magic && le.Uint16(b[8:]) == chunkedVersion &&
+		le.Uint16(b[10:]) == kindGroups && le.Uint32(b[12:]) == uint32(n) &&
+		le.Uint32(b[n-4:]) == crc32.Checksum(b[:n-4], castagnoli)
+}
+
+func decodeChunked(b []byte) (all *Groups, err error) {
+	for rest := b[headBytes : len(b)-4]; all == nil || len(rest) > 0; {
+		if len(rest) < headBytes {
+			return nil, corrupt("truncated chunk")
+		}
+		n := min(int(binary.LittleEndian.Uint32(rest[12:])), len(rest))
+		g, err := decodeChunk(rest[:n])
+		switch {
+		case err != nil:
+			return nil, err
+		case all == nil:
+			all = g
+		case g.Ref() != all.Ref():
+			return nil, corrupt("chunk of %s", g.Ref().Key())
+		default:
+			all.Groups = append(all.Groups, g.Groups...)
+		}
+		rest = rest[n:]
+	}
+	return all, nil
+}
