@@ -36,8 +36,8 @@ func recordable(url string) error {
 	return err
 }
 
-// allow refuses a bucket that none of the list holds. What is no URL of a bucket is left to who reads it.
-func (b Buckets) allow(url string) error {
+// Allow refuses a bucket that none of the list holds. What is no URL of a bucket is left to who reads it.
+func (b Buckets) Allow(url string) error {
 	t, err := bucketurl.Parse(url)
 	if err != nil || len(b) == 0 {
 		return nil
@@ -51,7 +51,7 @@ func (b Buckets) allow(url string) error {
 		"bucket %s is not one that callers may name: see allowed_buckets in the broker's configuration", url)
 }
 
-// inFull puts all that was added to an error of allow into its text: callers get no other, and would not know where the bucket comes from that they have not named.
+// inFull puts all that was added to an error of Allow into its text: callers get no other, and would not know where the bucket comes from that they have not named.
 func inFull(err error) error {
 	own, ok := errors.AsType[*rpc.Error](err)
 	if !ok || own.Metadata["config_key"] != "allowed_buckets" {

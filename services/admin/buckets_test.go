@@ -28,10 +28,10 @@ func TestBucketsThatMayBeNamed(t *testing.T) {
 		"dir:/srv/malachi": true, "dir:///srv/malachi/x?read_only=true": true, "dir:/srv/malachi/../other": false, "dir:/srv/malachi2": false, "dir:/": false, "dir:srv/malachi": false,
 		"minio://127.0.0.1:9000/bkt/p/q?tls=false": true, "minio://127.0.0.1:9000/bkt/p/q": false, "minio://127.0.0.1:9001/bkt/p?tls=false": false,
 	} {
-		if err := list.allow(url); (err == nil) != good {
+		if err := list.Allow(url); (err == nil) != good {
 			t.Errorf("%s: %v", url, err)
 		}
-		if err := (Buckets{}).allow(url); err != nil {
+		if err := (Buckets{}).Allow(url); err != nil {
 			t.Errorf("%s, without a list: %v", url, err)
 		}
 	}

@@ -282,7 +282,7 @@ func (s *Service) CreatePolicy(ctx context.Context, req *v1.CreatePolicyRequest)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.deps.Buckets.allow(req.GetSettings().GetTieringBucket()); err != nil {
+	if err := s.deps.Buckets.Allow(req.GetSettings().GetTieringBucket()); err != nil {
 		return nil, err
 	}
 	var nonce metadata.Nonce
@@ -302,7 +302,7 @@ func (s *Service) UpdatePolicy(ctx context.Context, req *v1.UpdatePolicyRequest)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.deps.Buckets.allow(req.GetSettings().GetTieringBucket()); err != nil {
+	if err := s.deps.Buckets.Allow(req.GetSettings().GetTieringBucket()); err != nil {
 		return nil, err
 	}
 	_, err = s.deps.Cluster.UpdatePolicy(ctx, controlplane.PolicyUpdate{Name: req.GetName(), ExpectVersion: req.GetExpectVersion(), Settings: set, Unset: req.GetUnset()})

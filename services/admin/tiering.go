@@ -71,7 +71,7 @@ func (s *Service) MoveBucket(ctx context.Context, req *v1.MoveBucketRequest) (*v
 	if err := recordable(req.GetTo()); err != nil {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "to: %v", err)
 	}
-	if err := s.deps.Buckets.allow(req.GetTo()); err != nil {
+	if err := s.deps.Buckets.Allow(req.GetTo()); err != nil {
 		return nil, err
 	}
 	did, err := s.deps.Tier.MoveBucket(ctx, tier.Move{From: req.GetFrom(), To: req.GetTo(), DryRun: req.GetDryRun(), WithoutMissing: req.GetWithoutMissing()})
@@ -145,7 +145,7 @@ func (s *Service) reading(ctx context.Context, from, cluster string, read func(s
 	if of.url, err = bucketurl.ReadOnly(from); err != nil {
 		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "from: %v", err)
 	}
-	if err := s.deps.Buckets.allow(from); err != nil {
+	if err := s.deps.Buckets.Allow(from); err != nil {
 		return err
 	}
 	if cluster != "" {
@@ -171,7 +171,7 @@ func (s *Service) reading(ctx context.Context, from, cluster string, read func(s
 // PlanRestore tells what a bucket can bring back.
 func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (*v1.PlanRestoreResponse, error) {
 	out := &v1.PlanRestoreResponse{}
-	want := restore.Wanted{Topic: req.GetTopic(), WithoutPolicies: req.GetWithoutPolicies(), WithoutUnreachable: req.GetWithoutUnreachable(), Allow: s.deps.Buckets.allow}
+	want := restore.Wanted{Topic: req.GetTopic(), WithoutPolicies: req.GetWithoutPolicies(), WithoutUnreachable: req.GetWithoutUnreachable(), Allow: s.deps.Buckets.Allow}
 	size := 0
 	if req.GetPage() != nil { // each topic costs reads of the bucket, so those of other pages are not planned
 		var after string
@@ -250,7 +250,7 @@ func (s *Service) allowPolicies(ctx context.Context, from source) error {
 		return err
 	}
 	for _, p := range policies {
-		if err := s.deps.Buckets.allow(restore.BucketOf(p)); err != nil {
+		if err := s.deps.Buckets.Allow(restore.BucketOf(p)); err != nil {
 			return inFull(fmt.Errorf("policy %s: %w", p.Name, err))
 		}
 	}
@@ -270,7 +270,7 @@ func (s *Service) RestoreTopic(ctx context.Context, req *v1.RestoreTopicRequest)
 	}
 	out := &v1.RestoreTopicResponse{}
 	return out, s.reading(ctx, req.GetFrom(), req.GetCluster(), func(from source) error {
-		want := restore.Wanted{As: req.GetAs(), WithoutUnreachable: req.GetWithoutUnreachable(), Allow: s.deps.Buckets.allow, Reads: from.reads.begin}
+		want := restore.Wanted{As: req.GetAs(), WithoutUnreachable: req.GetWithoutUnreachable(), Allow: s.deps.Buckets.Allow, Reads: from.reads.begin}
 		r, err := s.deps.Restore.Topic(ctx, from.url, from.cluster, uid, want)
 		if err != nil {
 			return inFull(fmt.Errorf("restore topic %s from %s: %w", uid, req.GetFrom(), err))

@@ -138,19 +138,15 @@ const lookPatience = 10 * time.Second
 func (b *Broker) readRecords(ctx context.Context) (out []founding.Record, err error) {
 	ctx, cancel := context.WithTimeout(ctx, lookPatience)
 	defer cancel()
-	url, err := bucketurl.ReadOnly(b.cfg.Bucket)
-	if err != nil {
-		return nil, err
-	}
-	bucket, err := bucketurl.OpenExisting(ctx, url)
-	if noBucket(err) { // nobody has written to it
+	bucket, err := openReadOnly(ctx, b.cfg.Bucket)
+	if errors.Is(err, objectstore.ErrNoBucket) { // nobody has written to it
 		return nil, nil
 	} else if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, bucket.Close()) }()
 	clusters, err := restore.Clusters(ctx, bucket)
-	if noBucket(err) {
+	if errors.Is(err, objectstore.ErrNoBucket) {
 		return nil, nil
 	} else if err != nil {
 		return nil, err
@@ -177,8 +173,17 @@ func onLoopback(address string) bool {
 	return err == nil && transport.IsLoopback(host)
 }
 
-func noBucket(err error) bool {
-	return errors.Is(err, objectstore.ErrNoBucket) || errors.Is(err, os.ErrNotExist)
+// openReadOnly opens a bucket without creating it: objectstore.ErrNoBucket.
+func openReadOnly(ctx context.Context, url string) (*bucketurl.Bucket, error) {
+	url, err := bucketurl.ReadOnly(url)
+	if err != nil {
+		return nil, err
+	}
+	b, err := bucketurl.OpenExisting(ctx, url)
+	if errors.Is(err, os.ErrNotExist) {
+		err = objectstore.ErrNoBucket
+	}
+	return b, err
 }
 
 // tellBeside names the clusters that the bucket holds beside the one that was founded: one of them may be what this broker has lost.

@@ -3,26 +3,41 @@ package broker
 import (
 	"context"
 	"crypto/rand"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
+	"time"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
+	"github.com/malachilog/malachi/storage/journal"
+	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/vfs"
+	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
-// Recovery is what a recovery comes to.
-type Recovery = controlplane.Recovery
+// Recovery is the plan or the result of a cluster recovery.
+type Recovery struct {
+	controlplane.Recovery
+	// Merged reports what the buckets add.
+	Merged *restore.Merged
+}
 
-// Recover makes the broker whose folder cfg names, and which does not run, the only voter of the metadata groups that have lost their quorum with the disks
-// of lost (nil: of all other brokers). decide is asked before anything is changed. Errors: those of controlplane.Recover.
+// Recover makes the stopped broker of cfg the only voter of the metadata groups
+// that lost their quorum with the disks of lost (nil: of all other brokers), and
+// merges the cluster's buckets into its metadata. Nothing changes before decide
+// consents, and no bucket is written to. After a crash the metadata is either
+// unchanged or fully recovered. Errors: those of controlplane.Recover.
 func Recover(ctx context.Context, cfg Config, log *slog.Logger, lost []storage.BrokerID, decide func(Recovery) bool) (out Recovery, err error) {
 	fs, err := vfs.NewOS(cfg.Data)
 	if err != nil {
@@ -42,25 +57,108 @@ func Recover(ctx context.Context, cfg Config, log *slog.Logger, lost []storage.B
 	if id.Cluster, err = clusterID(m.Cluster); err != nil || m.Founding || m.Joining {
 		return out, fmt.Errorf("data folder %s: its broker has never been a whole member of a cluster: %w", cfg.Data, storage.ErrFolderRefused)
 	}
-	var notNoted error
-	out, err = controlplane.Recover(ctx, controlplane.Config{Dir: cfg.raftDir(), Vnodes: cfg.Vnodes}, id, controlplane.Deps{Logger: log}, controlplane.RecoverOrder{
-		Lost: lost, Boot: m.Boot + 1, Decide: func(r Recovery) bool {
-			if !decide(r) {
-				return false
-			}
-			_, notNoted = dir.Update(func(m *datadir.Marker) {
-				m.Boot++
-				for _, b := range r.GivenUp {
-					m.GivenUp = strings.TrimSpace(m.GivenUp + " " + b.ID.String())
-				}
-			})
-			return notNoted == nil
-		},
-	})
-	if err := errors.Join(err, notNoted); err != nil {
-		return out, err
+	r := &recoverer{b: &Broker{cfg: cfg, fs: fs, dir: dir, log: log}}
+	var planErr error
+	order := controlplane.RecoverOrder{Lost: lost, Boot: m.Boot + 1, Rebuild: r.rebuildMetadata}
+	order.Decide = func(found controlplane.Recovery) bool {
+		out, planErr = r.makePlan(ctx, found)
+		return planErr == nil && decide(out)
 	}
-	return out, ownFiles(cfg.Data)
+	plane := controlplane.Config{Dir: cfg.raftDir(), Vnodes: cfg.Vnodes}
+	done, err := controlplane.Recover(ctx, plane, id, controlplane.Deps{Logger: log}, order)
+	out.Backup = done.Backup
+	return out, errors.Join(err, planErr, ownFiles(cfg.Data))
+}
+
+// recoverer gives a recovery access to the buckets and the disk.
+type recoverer struct {
+	b        *Broker // only its data directory is open
+	survey   *restore.Survey
+	survivor restore.Survivor
+	skipped  int // buckets and topics that the plan could not merge
+}
+
+// makePlan reads the buckets and previews the merge. It does not read replicas,
+// because that takes a replay of the journal.
+func (r *recoverer) makePlan(ctx context.Context, found controlplane.Recovery) (Recovery, error) {
+	r.survey = r.surveyBuckets(ctx, found.Metadata)
+	if err := ctx.Err(); err != nil {
+		return Recovery{}, err
+	}
+	r.survivor = restore.Survivor{Self: found.Broker, Now: storage.Time(time.Now().UnixNano())}
+	_, _ = rand.Read(r.survivor.Nonce[:]) // never fails
+	r.survivor.Timeline = storage.Timeline(binary.LittleEndian.Uint64(r.survivor.Nonce[:]) | 1)
+	for _, b := range found.Left {
+		if b.ID != found.Broker {
+			r.survivor.Others = append(r.survivor.Others, b.ID)
+		}
+	}
+	merged, err := r.survey.Merge(r.survivor)
+	if err != nil {
+		return Recovery{}, err
+	}
+	r.skipped = len(merged.Skipped)
+	inBucket := func(a controlplane.Affected) bool {
+		for _, v := range merged.Metadata.Vnodes {
+			if t := v.TopicByUID(a.Segment.Range.Topic); t != nil {
+				seg := t.Segment(a.Segment)
+				return seg != nil && seg.Object != nil
+			}
+		}
+		return false
+	}
+	found.Short = slices.DeleteFunc(slices.Clone(found.Short), inBucket)
+	found.Lost = slices.DeleteFunc(slices.Clone(found.Lost), inBucket)
+	return Recovery{found, merged}, nil
+}
+
+func (r *recoverer) surveyBuckets(ctx context.Context, m controlplane.Metadata) *restore.Survey {
+	var opened []*bucketurl.Bucket
+	defer func() {
+		for _, b := range opened {
+			_ = b.Close() // opened for reading only
+		}
+	}()
+	open := func(ctx context.Context, url string) (objectstore.Bucket, error) {
+		// A bucket that the cluster has not claimed may be named by a manifest alone.
+		if err := r.b.cfg.buckets().Allow(url); err != nil && m.Root.Claim(url).Epoch == 0 {
+			return nil, err
+		}
+		b, err := openReadOnly(ctx, url)
+		if err != nil {
+			return nil, err
+		}
+		opened = append(opened, b)
+		return b, nil
+	}
+	return restore.SurveyBuckets(ctx, m, r.b.cfg.Bucket, open)
+}
+
+// rebuildMetadata merges again, now with the replicas on the disk. The journal
+// replay is that of a normal start, so a crash after it loses nothing.
+func (r *recoverer) rebuildMetadata(found controlplane.Recovery) (none controlplane.Metadata, err error) {
+	b := r.b
+	sizes := journal.Config{FileBytes: b.cfg.JournalFileBytes, MaxBytes: b.cfg.JournalMaxBytes}
+	store, err := rangelog.Open(rangelog.Config{Journal: sizes, DiskReserve: b.cfg.DiskReserve, MustExist: true},
+		rangelog.Deps{FS: b.fs, Logger: b.log, OnFound: b.prove})
+	if err != nil {
+		return none, err
+	}
+	r.survivor.Disk = store
+	merged, err := r.survey.Merge(r.survivor)
+	if err := errors.Join(err, store.Close()); err != nil {
+		return none, err
+	}
+	if len(merged.Skipped) > r.skipped { // more than the operator accepted
+		return none, errors.Join(merged.Skipped...)
+	}
+	_, err = b.dir.Update(func(m *datadir.Marker) {
+		m.Boot++
+		for _, lost := range found.GivenUp {
+			m.GivenUp = strings.TrimSpace(m.GivenUp + " " + lost.ID.String())
+		}
+	})
+	return merged.Metadata, err
 }
 
 // ownFiles gives the files of a data folder that a recovery writes to the folder's owner: operators recover as root.
@@ -69,18 +167,16 @@ func ownFiles(dir string) error {
 	if err := unix.Stat(dir, &st); err != nil {
 		return fmt.Errorf("data folder %s: %w", dir, err)
 	}
-	files, err := os.ReadDir(dir)
-	if err != nil {
-		return fmt.Errorf("data folder %s: %w", dir, err)
+	if os.Geteuid() != 0 || st.Uid == 0 {
+		return nil
 	}
-	for _, f := range files {
-		if f.Type().IsRegular() {
-			if err := os.Lchown(filepath.Join(dir, f.Name()), int(st.Uid), int(st.Gid)); err != nil {
-				return fmt.Errorf("data folder %s: %w", dir, err)
-			}
+	// The trailing separator follows a data directory that is a symbolic link.
+	return filepath.WalkDir(dir+string(filepath.Separator), func(path string, _ os.DirEntry, err error) error {
+		if err != nil {
+			return err
 		}
-	}
-	return nil
+		return os.Lchown(path, int(st.Uid), int(st.Gid))
+	})
 }
 
 func (c Config) raftDir() string {

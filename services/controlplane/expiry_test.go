@@ -16,7 +16,7 @@ func TestGroupsExpireOnlyByPolicy(t *testing.T) {
 	n := newNode(t)
 	n.deps.Now = func() time.Time { return time.Now().Add(time.Duration(hours.Load()) * time.Hour) }
 	c := n.start()
-	topic, err := c.CreateTopic(t.Context(), TopicSpec{Name: "orders", InitialRanges: 1})
+	topic, err := c.CreateTopic(t.Context(), NewTopic{Name: "orders", InitialRanges: 1})
 	if err != nil {
 		t.Fatal(err)
 	}

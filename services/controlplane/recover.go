@@ -39,6 +39,14 @@ type Recovery struct {
 	Short, Lost []Affected
 	// Backup is where the folder lies as it was before.
 	Backup string
+	// Metadata is this broker's state before RecoverOrder.Rebuild.
+	Metadata Metadata
+}
+
+// Metadata is the state of root, and of the vnodes that a broker recovers.
+type Metadata struct {
+	Root   *root.State
+	Vnodes map[uint32]*metadata.View
 }
 
 // Affected is a segment that a loss of disks has hurt.
@@ -55,6 +63,9 @@ type RecoverOrder struct {
 	Boot storage.Boot
 	// Decide is asked with what the recovery has come to. Without its consent nothing is changed.
 	Decide func(Recovery) bool
+	// Rebuild is called after consent, and returns the state from which the
+	// recovered groups restart. Root is ignored unless it is recovered here.
+	Rebuild func(Recovery) (Metadata, error)
 }
 
 // Recover makes a stopped broker the only voter of its metadata groups that have lost their quorum for good, because the disks of others are
@@ -83,17 +94,20 @@ func Recover(ctx context.Context, cfg Config, id Identity, deps Deps, order Reco
 	defer func() { err = errors.Join(err, os.RemoveAll(copied)) }()
 	cfg.Dir, cfg.RaftAddress, cfg.RaftAdvertise, cfg.ElectionTimeout = copied, "127.0.0.1:0", "", recoverElection
 	cfg.SnapshotEntries = math.MaxInt32 // it would be recorded where the copy lies
-	if out, err = recoverCopy(ctx, cfg, id, deps, order); err != nil {
-		return out, fmt.Errorf("recover: %w", err)
-	}
-	if !order.Decide(out) {
+	out, err = recoverCopy(ctx, cfg, id, deps, order)
+	if errors.Is(err, errDeclined) {
 		return out, nil
+	}
+	if err != nil {
+		return out, fmt.Errorf("recover: %w", err)
 	}
 	if out.Backup, err = raft.ExchangeFolder(dir, copied); err != nil {
 		return out, fmt.Errorf("recover: %w", err)
 	}
 	return out, nil
 }
+
+var errDeclined = errors.New("the recovery was declined")
 
 // recoverElection is short: all who vote are in this process.
 const recoverElection = 300 * time.Millisecond
@@ -106,7 +120,7 @@ type survivor struct {
 	out     Recovery
 	boot    storage.Boot
 	root    bool     // root's group is recovered here
-	alone   []uint64 // groups that stand-ins have given to this broker
+	alone   []uint64 // groups that are recovered here
 	made    []string // paths that are there for the recovery alone, in the order in which they were made
 }
 
@@ -203,6 +217,9 @@ func recoverCopy(ctx context.Context, cfg Config, id Identity, deps Deps, order 
 	if err := s.report(ctx); err != nil {
 		return out, err
 	}
+	if err := s.rebuildState(order); err != nil {
+		return s.out, err
+	}
 	names, err := s.exportGroups(ctx, func(shard uint64) (bool, error) { return slices.Contains(s.alone, shard), nil })
 	if err == nil {
 		err = s.close()
@@ -211,6 +228,25 @@ func recoverCopy(ctx context.Context, cfg Config, id Identity, deps Deps, order 
 		err = s.importGroups(names)
 	}
 	return s.out, err
+}
+
+// rebuildState asks for consent and sets the state that is exported. Every later
+// replica starts from that snapshot, so no log entry describes the change.
+func (s *survivor) rebuildState(order RecoverOrder) error {
+	if !order.Decide(s.out) {
+		return errDeclined
+	}
+	next, err := order.Rebuild(s.out)
+	if err != nil {
+		return err
+	}
+	if s.root {
+		s.c.root.rebuilt.Store(next.Root)
+	}
+	for _, r := range s.c.routes.Load().vnodes {
+		r.rebuilt.Store(next.Vnodes[r.vnode])
+	}
+	return nil
 }
 
 // startAll starts this broker's replicas of all groups that it knows of.
@@ -301,9 +337,7 @@ func (s *survivor) recoverGroups(ctx context.Context) error {
 			continue
 		}
 		s.out.Recovered++
-		if !slices.Contains(s.out.Followed, name) {
-			s.alone = append(s.alone, r.shard)
-		}
+		s.alone = append(s.alone, r.shard)
 		s.root = s.root || r.shard == raft.RootShard
 		for _, v := range votes {
 			if v.Broker == s.c.id.Broker {
@@ -420,14 +454,17 @@ func (s *survivor) raise(ctx context.Context, st *root.State, to storage.Level) 
 func (s *survivor) report(ctx context.Context) error {
 	c := s.c
 	st := c.root.state.Load()
-	s.out.Cluster, s.out.Broker, s.out.Left = st.Cluster, c.id.Broker, st.Brokers
+	s.out.Cluster, s.out.Broker = st.Cluster, c.id.Broker
+	s.out.Left = slices.DeleteFunc(slices.Clone(st.Brokers), func(b root.Broker) bool { return s.lost(b.ID) })
+	s.out.Metadata = Metadata{Root: st, Vnodes: map[uint32]*metadata.View{}}
 	for _, r := range c.routes.Load().vnodes {
 		view := r.view.Load()
-		if !slices.Contains(s.out.Quorum, raft.GroupName(r.shard)) && !slices.Contains(s.out.Elsewhere, raft.GroupName(r.shard)) {
+		if slices.Contains(s.alone, r.shard) {
 			var err error
 			if view, err = c.readVnode(ctx, r); err != nil {
 				return fmt.Errorf("group %s: %w", raft.GroupName(r.shard), err)
 			}
+			s.out.Metadata.Vnodes[r.vnode] = view
 		}
 		for t := range view.Topics {
 			s.out.Topics++

@@ -17,7 +17,15 @@ import (
 // recovered runs a recovery on a stopped broker.
 func (p *peer) recovered(lost []storage.BrokerID, agree bool) (Recovery, error) {
 	p.boot++
-	return Recover(p.cl.t.Context(), p.cfg, p.new, Deps{}, RecoverOrder{Lost: lost, Boot: p.boot, Decide: func(Recovery) bool { return agree }})
+	return Recover(p.cl.t.Context(), p.cfg, p.new, Deps{}, RecoverOrder{Lost: lost, Boot: p.boot, Decide: func(Recovery) bool { return agree },
+		Rebuild: markRebuilt})
+}
+
+// markRebuilt makes a change outside the log that every replica must receive.
+func markRebuilt(r Recovery) (Metadata, error) {
+	st := *r.Metadata.Root
+	st.TieringVersion = 77
+	return Metadata{Root: &st}, nil
 }
 
 // TestRecoverWaitsForGroups: root's state is published before the groups that follow from it. A recovery that went on between the two would start none of them.
@@ -133,6 +141,9 @@ func TestRecoverFromAFollower(t *testing.T) {
 	cl.start(left[1]) // it was not given up: it follows again
 	cl.settled(1, 1)
 	topics["after"] = left[1].create("after").UID
+	if st, err := left[1].cp.ReadState(t.Context()); err != nil || st.TieringVersion != 77 {
+		t.Fatalf("the other remaining broker lacks the rebuilt state: %+v, %v", st, err)
+	}
 	cl.agree(topics)
 	cl.start(cl.add())
 	cl.settled(3, 0)

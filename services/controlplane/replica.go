@@ -57,6 +57,7 @@ func (l *life[S]) current() *S {
 type rootReplica struct {
 	c       *ControlPlane
 	state   atomic.Pointer[root.State]
+	rebuilt atomic.Pointer[root.State] // a recovery exports it in place of the machine's state
 	lives   atomic.Uint32
 	started atomic.Bool
 	applied atomic.Uint64
@@ -126,6 +127,9 @@ func (s rootSM) PrepareSnapshot() (any, error) {
 	if s.machine.Stopped() != nil {
 		return nil, nil
 	}
+	if st := s.r.rebuilt.Load(); st != nil {
+		return st.Snapshot(), nil
+	}
 	return s.machine.Snapshot(), nil
 }
 
@@ -168,6 +172,7 @@ type vnodeReplica struct {
 	shard uint64
 
 	view    atomic.Pointer[metadata.View]
+	rebuilt atomic.Pointer[metadata.View] // a recovery exports it in place of the machine's state
 	lives   atomic.Uint32
 	started atomic.Bool
 	stale   atomic.Bool // the last probe of its leader failed, and no read has succeeded since
@@ -226,6 +231,9 @@ func (s vnodeSM) Lookup(any) (any, error) {
 func (s vnodeSM) PrepareSnapshot() (any, error) {
 	if s.machine.Stopped() != nil {
 		return nil, nil
+	}
+	if v := s.r.rebuilt.Load(); v != nil {
+		return v, nil
 	}
 	return s.machine.View(), nil
 }

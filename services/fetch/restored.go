@@ -2,6 +2,7 @@ package fetch
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -19,6 +20,12 @@ func (b *builder) tellRestored(t *metadata.Topic, f *frontier.Frontier) error {
 		r := t.Range(p.Range)
 		if r != nil && (!r.Restored || storage.EndBefore(p.Offset) <= r.SealedEnd) {
 			continue
+		}
+		if slices.ContainsFunc(t.Owners(), func(o *metadata.Range) bool {
+			return o.State == metadata.RangeSealing && o.Slice.Meets(p.Slice)
+		}) {
+			text := fmt.Sprintf("range %s is being sealed after a cluster recovery", p.Range)
+			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: text, Retry: lookAgain / 10}
 		}
 		if b.req.failOnGap {
 			return rpc.Fail(v1.Reason_DATA_LOST, map[string]string{"range": p.Range.String()}, "what range %s held at %d was lost before the topic was restored", p.Range, p.Offset)

@@ -17,7 +17,8 @@ func (l Lineage) Range(id storage.RangeID) (frontier.Range, bool) {
 		cut := l.cut(id)
 		return frontier.Range{ID: id, Closed: true, Lossy: true, Gone: true, Cut: cut, End: storage.EndAfter(storage.MaxOffset, 1)}, len(cut) > 0
 	}
-	out := frontier.Range{ID: r.ID, Slice: r.Slice, Closed: r.State == RangeSealed, Start: r.Start, End: r.SealedEnd, Lossy: r.Restored, Children: r.Children}
+	out := frontier.Range{ID: r.ID, Slice: r.Slice, Closed: r.State == RangeSealed, Start: r.Start, End: r.SealedEnd, Children: r.Children}
+	out.Lossy = r.Restored && out.Closed
 	for _, p := range r.Parents {
 		out.Parents = append(out.Parents, p.Range)
 	}

@@ -46,6 +46,8 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 		return ofTopic(t, true)
 	case ended:
 		return no(OutcomeConflict, "the range has ended, and others are in its place: see malachi range list "+t.Name)
+	case slices.ContainsFunc(old, func(r *Range) bool { return r.State == RangeSealing }):
+		return no(OutcomeConflict, "the range is being sealed after a cluster recovery: retry with its successor")
 	case t.State != TopicActive:
 		return no(OutcomeConflict, "the topic is being deleted")
 	case len(t.owners)+len(into)-len(old) > rules.maxActiveRanges:

@@ -137,6 +137,10 @@ func (s *state) sealSegment(c *SealSegment) Result {
 		}
 	}
 	t = t.withRange(rng)
+	if rng.State == RangeSealing {
+		t.endSealingRange(rng, c.Time)
+		t.owners = ownersOf(t.ranges)
+	}
 	s.put(t)
 	res.MetaVersion = t.MetaVersion
 	return res

@@ -128,7 +128,8 @@ func topicToProto(t *Topic) *intrav1.TopicRecord {
 func rangeToProto(r *Range) *intrav1.RangeRecord {
 	p := &intrav1.RangeRecord{Timeline: uint64(r.ID.Timeline), Seq: r.ID.Seq, SlicePrefix: r.Slice.Prefix,
 		SliceDepth: uint32(r.Slice.Depth), State: intrav1.RangeState(r.State), NextSegment: r.NextSegment, Start: uint64(r.Start),
-		SealedEnd: uint64(r.SealedEnd), Segments: uint32(r.Len()), Restored: r.Restored}
+		SealedEnd: uint64(r.SealedEnd), Segments: uint32(r.Len()), Restored: r.Restored,
+		NextTimeline: uint64(r.NextTimeline)}
 	for _, pa := range r.Parents {
 		p.Parents = append(p.Parents, &intrav1.RangeParent{Range: rangeKey(pa.Range), SlicePrefix: pa.Slice.Prefix,
 			SliceDepth: uint32(pa.Slice.Depth), End: uint64(pa.End)})
@@ -401,7 +402,8 @@ func (d *decoder) topic(p *intrav1.TopicRecord) *Topic {
 func (d *decoder) rangeRecord(p *intrav1.RangeRecord, topic storage.TopicUID) *Range {
 	r := &Range{ID: storage.RangeID{Topic: topic, Timeline: storage.Timeline(p.Timeline), Seq: p.Seq},
 		Slice: storage.Slice{Prefix: p.SlicePrefix, Depth: uint8(min(p.SliceDepth, 255))}, State: RangeState(p.State),
-		Start: storage.Offset(p.Start), SealedEnd: storage.End(p.SealedEnd), NextSegment: p.NextSegment, Restored: p.Restored}
+		Start: storage.Offset(p.Start), SealedEnd: storage.End(p.SealedEnd), NextSegment: p.NextSegment, Restored: p.Restored,
+		NextTimeline: storage.Timeline(p.NextTimeline)}
 	for _, pa := range p.Parents {
 		r.Parents = append(r.Parents, Parent{Range: d.rangeID(pa.Range), End: storage.End(pa.End),
 			Slice: storage.Slice{Prefix: pa.SlicePrefix, Depth: uint8(min(pa.SliceDepth, 255))}})

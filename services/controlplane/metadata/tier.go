@@ -308,6 +308,8 @@ func (v *View) Condemned(n Name) (why string, since storage.Time) {
 		return "its segment lies before the start of its range", seg.DeleteTime()
 	case n.Attempt == 0 || seg.Object != nil && seg.Object.Origin == nil && seg.Object.Attempt == n.Attempt:
 		return "", 0
+	case r.Restored && !seg.LossKnown():
+		return "", 0 // a recovery could not read the bucket, and an earlier attempt may hold more
 	case n.Attempt < seg.Attempt:
 		return "its segment has a later attempt", 0
 	case n.Attempt == seg.Attempt && !seg.Uploading:

@@ -288,6 +288,9 @@ type Range struct {
 	Start    storage.Offset // first offset still there
 	// Restored: a restore has ended the range at what it could bring back. What lay beyond is lost.
 	Restored bool
+	// NextTimeline is the timeline of a sealing range's successor. Only a cluster
+	// recovery makes sealing ranges.
+	NextTimeline storage.Timeline
 	// SealedEnd is the end of the closed segments: where the next segment begins, and where the open one began.
 	SealedEnd storage.End
 	// NextSegment is the seq that the next segment takes.

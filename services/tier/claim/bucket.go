@@ -229,3 +229,31 @@ func Standing(ctx context.Context, b objectstore.Bucket, cluster storage.Cluster
 	next, err := c.Read(ctx, epoch+1)
 	return at, next.Epoch == 0, err
 }
+
+// Latest returns the last claim in a bucket, given the last one in a cluster's
+// possibly outdated metadata. Errors: ErrTaken (the bucket has another claim in
+// that epoch), objectstore.ErrNoBucket (it has none at all), or objectstore's.
+func Latest(ctx context.Context, b objectstore.Bucket, cluster storage.ClusterID, known tiering.Claim) (tiering.Claim, error) {
+	c := claims{b, cluster}
+	last, err := c.Read(ctx, max(known.Epoch, 1))
+	if err != nil {
+		return last, err
+	}
+	if last.Epoch == 0 { // known was not written yet, or this is not the same bucket
+		page, err := b.List(ctx, cluster.String()+"/", "", 1)
+		if err == nil && len(page.Objects) == 0 {
+			err = fmt.Errorf("it holds nothing of this cluster: %w", objectstore.ErrNoBucket)
+		}
+		return known, err
+	}
+	if known.Epoch > 0 && last.Token != known.Token && last.Token != Spoiled {
+		return last, ErrTaken
+	}
+	for {
+		next, err := c.Read(ctx, last.Epoch+1)
+		if err != nil || next.Epoch == 0 {
+			return last, err
+		}
+		last = next
+	}
+}

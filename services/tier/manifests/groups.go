@@ -158,12 +158,18 @@ func (s *Service) places(ctx context.Context, t *metadata.Topic) (groups []contr
 		if g.Topic.UID != t.UID {
 			return nil, nil, fmt.Errorf("the name %s is another topic's now: %w", t.Name, storage.ErrTopicNotFound)
 		}
-		f := group.Part(g.Group, func(*group.Position) bool { return true })
-		out = append(out, manifest.GroupPlace{Group: manifest.Group{Name: g.Name, Generation: g.Generation, Frontier: f}, Committed: g.Committed})
+		out = append(out, PlaceOf(g.Name, g.Group))
 	}
 	if level := s.topics.State().Level; level < manifest.LevelChunks && manifest.NeedsChunks(out) {
 		tooLow := &controlplane.LevelError{Needs: manifest.LevelChunks, Cluster: level}
 		return nil, nil, fmt.Errorf("back up %d consumer groups of topic %s: %w", len(out), t.Name, tooLow)
 	}
 	return groups, out, nil
+}
+
+// PlaceOf converts a group's committed position to its manifest form.
+func PlaceOf(name string, g *group.Group) manifest.GroupPlace {
+	f := group.Part(g, func(*group.Position) bool { return true })
+	at := manifest.Group{Name: name, Generation: g.Generation, Frontier: f}
+	return manifest.GroupPlace{Group: at, Committed: g.Committed}
 }

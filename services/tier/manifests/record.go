@@ -54,6 +54,9 @@ func segmentOf(seg *metadata.Segment) manifest.Segment {
 	}
 	if l := seg.Loss(); l != nil {
 		out.Loss = &manifest.Loss{From: l.From, Bytes: l.DataBytes, Digest: l.Digest, Time: l.Time, CountUnknown: !seg.LossKnown()}
+		if !seg.HasData() { // the seal of an empty replica counts its header, which manifests refuse
+			out.Loss.Bytes = 0
+		}
 	}
 	if o := seg.Object; o != nil {
 		out.Object = &manifest.Object{Attempt: o.Attempt, Bytes: o.Bytes, Bucket: o.Bucket, Time: o.Time}

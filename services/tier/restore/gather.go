@@ -67,34 +67,12 @@ func Clusters(ctx context.Context, b objectstore.Bucket) (out []storage.ClusterI
 // Gather reads what Plan needs of a topic. What cannot be read is an error, never a hole, unless src says so. Errors: manifest.Newest's, objectstore's, or an
 // *Unreachable.
 func Gather(ctx context.Context, src Source, m *manifest.Topic) (Input, error) {
-	in := Input{Manifest: m, Bucket: src.URL, UID: m.UID, Name: m.Name, Away: map[string]bool{}}
-	named, known := map[string]bool{}, map[storage.SegmentID]bool{}
-	for i := range m.Ranges {
-		r := &m.Ranges[i]
-		for k := range r.Segments {
-			if s := &r.Segments[k]; s.Object != nil {
-				named[m.ObjectKey(r.ID, s, s.Object.Attempt, s.Object.Origin)] = true
-			}
-			known[storage.SegmentID{Range: r.ID, Seq: r.Segments[k].Seq}] = true
-		}
-	}
-	here := map[string]int64{}
-	err := objectstore.Each(ctx, src.Bucket, tiering.OfTopic(m.Cluster, m.UID), func(o objectstore.Info) error {
-		here[o.Key] = o.Size
-		n, err := tiering.ParseKey(m.Cluster, o.Key)
-		if err != nil || named[o.Key] || below(m, n, known) {
-			return nil
-		}
-		found, err := read(ctx, src.Bucket, o, n)
-		if errors.Is(err, storage.ErrCorrupt) {
-			return nil // an upload that was given up, or rot: Plan finds the hole
-		}
-		in.More = append(in.More, found)
-		return err
-	})
+	in := Input{Manifest: m, UID: m.UID, Name: m.Name, Away: map[string]bool{}}
+	here, more, err := listObjects(ctx, src, m)
 	if err != nil {
-		return in, fmt.Errorf("objects of topic %s: %w", m.Name, err)
+		return in, err
 	}
+	in.More = more
 	places := map[string]string{}
 	for i := range m.Ranges {
 		r := &m.Ranges[i]
@@ -117,6 +95,40 @@ func Gather(ctx context.Context, src Source, m *manifest.Topic) (Input, error) {
 		return places[m.ObjectKey(r, s, s.Object.Attempt, s.Object.Origin)]
 	}
 	return in, nil
+}
+
+// listObjects returns the sizes of a topic's objects by key, and the complete
+// objects that m does not name.
+func listObjects(ctx context.Context, src Source, m *manifest.Topic) (here map[string]int64, more []Object, err error) {
+	named, known := map[string]bool{}, map[storage.SegmentID]bool{}
+	for i := range m.Ranges {
+		r := &m.Ranges[i]
+		for k := range r.Segments {
+			if s := &r.Segments[k]; s.Object != nil {
+				named[m.ObjectKey(r.ID, s, s.Object.Attempt, s.Object.Origin)] = true
+			}
+			known[storage.SegmentID{Range: r.ID, Seq: r.Segments[k].Seq}] = true
+		}
+	}
+	here = map[string]int64{}
+	err = objectstore.Each(ctx, src.Bucket, tiering.OfTopic(m.Cluster, m.UID), func(o objectstore.Info) error {
+		here[o.Key] = o.Size
+		n, err := tiering.ParseKey(m.Cluster, o.Key)
+		if err != nil || named[o.Key] || below(m, n, known) {
+			return nil
+		}
+		found, err := read(ctx, src.Bucket, o, n)
+		if errors.Is(err, storage.ErrCorrupt) {
+			return nil // an upload that was given up, or rot: Plan finds the hole
+		}
+		found.Bucket = src.URL
+		more = append(more, found)
+		return err
+	})
+	if err != nil {
+		return nil, nil, fmt.Errorf("objects of topic %s: %w", m.Name, err)
+	}
+	return here, more, nil
 }
 
 // holds reports whether an object of a size has all records of a segment. It may have lost some of its footer, which they give again.

@@ -18,6 +18,24 @@ type Object struct {
 	// Digest and Sealed (the last append time) are the footer's.
 	Digest storage.Digest
 	Sealed storage.Time
+	Bucket string // URL
+}
+
+// matches reports whether the object holds what remains of a segment.
+func (o Object) matches(s *manifest.Segment) bool {
+	end, bytes, digest := s.Remaining()
+	return o.End == end && o.Bytes == bytes && o.Digest == digest
+}
+
+// indexObjects returns the latest attempt of each segment.
+func indexObjects(all []Object) map[storage.SegmentID]Object {
+	latest := map[storage.SegmentID]Object{}
+	for _, o := range all {
+		if have, ok := latest[o.Name.Segment]; !ok || o.Name.Attempt > have.Name.Attempt {
+			latest[o.Name.Segment] = o
+		}
+	}
+	return latest
 }
 
 // Input is what a plan is made from.
@@ -29,8 +47,6 @@ type Input struct {
 	Away map[string]bool
 	// More are objects of segments for which the manifest names none: uploaded after it was written, or a moment before.
 	More []Object
-	// Bucket is the URL of the bucket that More were found in.
-	Bucket string
 	// Timeline of the ranges that go on: random, new.
 	Timeline storage.Timeline
 	// UID and Name of the restored topic. The manifest's own, or new ones.
@@ -75,12 +91,7 @@ func Plan(in Input) (*Topic, error) {
 	}
 	state := *m
 	state.UID, state.Name, state.State, state.MetaVersion, state.Ranges = in.UID, in.Name, manifest.TopicActive, 1, nil
-	p := planner{in: in, out: &Topic{State: &state}, more: map[storage.SegmentID]Object{}}
-	for _, o := range in.More {
-		if have, ok := p.more[o.Name.Segment]; !ok || o.Name.Attempt > have.Name.Attempt {
-			p.more[o.Name.Segment] = o
-		}
-	}
+	p := planner{in: in, out: &Topic{State: &state}, more: indexObjects(in.More)}
 	for _, o := range in.More {
 		if m.Range(o.Name.Segment.Range) == nil {
 			p.out.Holes = append(p.out.Holes, Hole{Range: o.Name.Segment.Range, From: o.Name.Base, To: o.End, Why: "its range is newer than the manifest"})
@@ -160,7 +171,6 @@ func (p *planner) rangeOf() manifest.Range {
 // place says where a segment's object is, or makes a hole of it.
 func (p *planner) place(s *manifest.Segment) {
 	id := storage.SegmentID{Range: p.from.ID, Seq: s.Seq}
-	end, bytes, digest := s.Remaining()
 	if s.Object != nil {
 		if bucket := p.in.Have(p.from.ID, s); bucket != "" {
 			p.keep(s, bucket, s.Object.Attempt, s.Object.Bytes, s.Object.Time, s.Object.Origin)
@@ -168,12 +178,12 @@ func (p *planner) place(s *manifest.Segment) {
 		}
 	}
 	o, found := p.more[id]
-	if found && o.End == end && o.Bytes == bytes && o.Digest == digest {
+	if found && o.matches(s) {
 		at := s.SealTime
 		if s.Loss != nil {
 			at = max(at, s.Loss.Time+1) // it holds what is left
 		}
-		p.keep(s, p.in.Bucket, o.Name.Attempt, uint64(o.Size), at, manifest.Origin{})
+		p.keep(s, o.Bucket, o.Name.Attempt, uint64(o.Size), at, manifest.Origin{})
 		return
 	}
 	why := "it was never uploaded"
@@ -231,7 +241,7 @@ func (p *planner) goOn(r *manifest.Range, end storage.End) storage.End {
 				SealTime: o.Sealed, Loss: &manifest.Loss{From: end.Next()}})
 		}
 		s := manifest.Segment{Seq: seq, State: manifest.SegmentSealed, Base: o.Name.Base, End: o.End, Bytes: o.Bytes, Digest: o.Digest, SealTime: o.Sealed, Attempt: o.Name.Attempt}
-		p.keep(&s, p.in.Bucket, o.Name.Attempt, uint64(o.Size), o.Sealed, manifest.Origin{})
+		p.keep(&s, o.Bucket, o.Name.Attempt, uint64(o.Size), o.Sealed, manifest.Origin{})
 		r.Segments = append(r.Segments, s)
 		end = o.End
 		r.NextSegment = max(r.NextSegment, seq+1)

@@ -145,15 +145,24 @@ func updateOf(st *root.State, p manifest.Policy) (u controlplane.PolicyUpdate, t
 	if there && !untouched {
 		return u, true, nil
 	}
+	var skip []string
+	if untouched {
+		skip = ofBrokers
+	}
+	u.Name, u.Create = p.Name, !there
+	u.Settings, err = parseSettings(p, skip)
+	return u, false, err
+}
+
+// parseSettings returns the settings of p, except those named in skip.
+func parseSettings(p manifest.Policy, skip []string) (root.Settings, error) {
 	var texts []root.Text
 	for _, t := range p.Settings {
-		if !untouched || !slices.Contains(ofBrokers, t.Key) {
+		if !slices.Contains(skip, t.Key) {
 			texts = append(texts, root.Text{Name: t.Key, Text: t.Text, Off: t.Off})
 		}
 	}
-	u.Name, u.Create = p.Name, !there
-	u.Settings, err = root.ParseSettings(texts)
-	return u, false, err
+	return root.ParseSettings(texts)
 }
 
 // withPolicies is a state as createPolicies would make it.

@@ -4,6 +4,9 @@
 // A restored range never goes on, because somebody may have read beyond what was uploaded: it ends at what came back, and a new range on a new timeline follows
 // it. Whoever stands beyond that end is told that something is lost. What was deleted stays deleted.
 //
+// A cluster recovery uses the same plan: SurveyBuckets reads the cluster's own
+// buckets, and Survey.Merge combines them with a surviving broker's state.
+//
 // It starts no goroutine and keeps nothing. A restore that is broken off has recorded whole topics or nothing of them.
 package restore
 
@@ -212,7 +215,7 @@ func (s *Service) restorable(ctx context.Context, url string, cluster storage.Cl
 		in.Name = want.As
 	}
 	if !out.Deleted {
-		if in.Groups, err = s.groupsOf(ctx, b, m, &out); err != nil {
+		if in.Groups, err = groupsOf(ctx, b, m, &out); err != nil {
 			return out, err
 		}
 	}
@@ -223,7 +226,7 @@ func (s *Service) restorable(ctx context.Context, url string, cluster storage.Cl
 }
 
 // groupsOf are the consumer groups of a topic in a bucket. What can't be read keeps no topic away: it is noted.
-func (s *Service) groupsOf(ctx context.Context, b objectstore.Bucket, m *manifest.Topic, r *Restorable) ([]manifest.GroupPlace, error) {
+func groupsOf(ctx context.Context, b objectstore.Bucket, m *manifest.Topic, r *Restorable) ([]manifest.GroupPlace, error) {
 	g, note, err := manifest.NewestGroups(ctx, b, m.Cluster, m.UID)
 	switch {
 	case err == nil:
@@ -250,8 +253,7 @@ func (r *Restorable) add(note string) {
 func (s *Service) bring(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, r *Restorable) error {
 	groups := make([]metadata.GroupChange, len(r.Plan.Groups))
 	for i, g := range r.Plan.Groups {
-		groups[i] = metadata.GroupChange{TopicName: t.Name, Topic: t.UID, Group: g.Name,
-			Change: group.Change{Kind: group.Restore, Start: g.Frontier.Positions, Generation: g.Generation, Time: g.Committed}}
+		groups[i] = metadata.GroupChange{TopicName: t.Name, Topic: t.UID, Group: g.Name, Change: restoreGroup(g)}
 	}
 	refused, first := map[string]bool{}, error(nil)
 	_, err := s.deps.ControlPlane.ImportTopic(ctx, t, ranges, groups, func(name string, why error) {
@@ -265,6 +267,10 @@ func (s *Service) bring(ctx context.Context, t *metadata.Topic, ranges []*metada
 	r.Plan.Groups = slices.DeleteFunc(r.Plan.Groups, func(g manifest.GroupPlace) bool { return refused[g.Name] })
 	r.add(fmt.Sprintf("%d of its consumer groups have not come back; %v", len(refused), first))
 	return nil
+}
+
+func restoreGroup(g manifest.GroupPlace) group.Change {
+	return group.Change{Kind: group.Restore, Start: g.Frontier.Positions, Generation: g.Generation, Time: g.Committed}
 }
 
 // errRefused is of a bucket that the caller may not name.

@@ -2,6 +2,7 @@ package offline
 
 import (
 	"cmp"
+	"fmt"
 	"io"
 	"log/slog"
 	"strings"
@@ -15,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -24,12 +26,15 @@ func NewClusterRecover(std terminal.Streams) *cobra.Command {
 		config, data string
 		lost         []string
 		plan, yes    bool
+		partial      bool
 	)
 	cmd := &cobra.Command{
 		Use: "recover", Short: "Go on with one broker after most disks were lost for good",
 		Long: "Make a stopped broker the only voter of the metadata groups that have lost their quorum, because the disks of most brokers are lost for\n" +
 			"good. Run it where the broker's data folder is. It shows first what is left and what may be missing, and asks. The brokers that it gives\n" +
-			"up never come back: empty their folders before you start them again. If they are only away, start them instead: then nothing is lost.",
+			"up never come back: empty their folders before you start them again. If they are only away, start them instead: then nothing is lost.\n\n" +
+			"The recovery reads the cluster's buckets and adds the segments, ranges, topics, consumer groups and\n" +
+			"policies that this broker missed. Run it with the broker's bucket credentials.",
 		Example: "  malachi cluster recover --config /etc/malachi/server.yaml --plan\n  malachi cluster recover --data /var/lib/malachi",
 		Args:    flags.NoArgs,
 	}
@@ -38,6 +43,8 @@ func NewClusterRecover(std terminal.Streams) *cobra.Command {
 	cmd.Flags().StringSliceVar(&lost, "lost", nil, "`BROKERS` whose disks are lost, by id; without it all others are")
 	cmd.Flags().BoolVar(&plan, "plan", false, "show what is left and change nothing")
 	cmd.Flags().BoolVar(&yes, "yes", false, "do not ask")
+	cmd.Flags().BoolVar(&partial, "without-unreachable", false,
+		"recover without buckets that cannot be read or merged; the cluster stops writing to them")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if !plan {
 			if err := flags.MustConfirm(std, yes); err != nil {
@@ -60,6 +67,10 @@ func NewClusterRecover(std terminal.Streams) *cobra.Command {
 		log := slog.New(slog.NewTextHandler(std.Err, &slog.HandlerOptions{Level: slog.LevelError}))
 		done, err := broker.Recover(cmd.Context(), cfg, log, ids, func(r broker.Recovery) bool {
 			tellRecovery(std.Out, r)
+			if len(r.Merged.Skipped) > 0 && !partial {
+				refused = errSkipped
+				return false
+			}
 			if plan {
 				return false
 			}
@@ -137,7 +148,38 @@ func tellRecovery(out io.Writer, r broker.Recovery) {
 	}
 	hurt(r.Short, "took records, and too few copies are left to tell whether all are here: each ends where what is left ends, and its readers are told of a loss")
 	hurt(r.Lost, "of which no copy is left")
+	printMerged(out, r.Merged)
 	if len(r.GivenUp) > 0 {
 		terminal.Say(out, "EMPTY the data folders of the brokers that are given up before any of them starts again. With their old folders they could go on as the old cluster.")
 	}
+}
+
+var errSkipped = fmt.Errorf("nothing was changed, because a bucket that may hold newer records could not be merged; "+
+	"fix the cause and retry, or accept the loss with --without-unreachable: %w", storage.ErrUnavailable)
+
+func printMerged(out io.Writer, m *restore.Merged) {
+	if len(m.Buckets) > 0 {
+		terminal.Say(out, "bucket %s adds to %s", strings.Join(m.Buckets, ", "), terminal.Count(len(m.Added), "topic"))
+	}
+	for _, a := range m.Added {
+		what := fmt.Sprintf("%s, %s, %s", terminal.Count(a.Segments, "segment"), terminal.Count(a.Ranges, "range"),
+			terminal.Count(a.Groups, "consumer group"))
+		switch {
+		case a.Deleted:
+			what = "was deleted, and will be deleted here too"
+		case a.New:
+			what = "the whole topic with " + what
+		}
+		terminal.Say(out, "  topic %s: %s", a.Topic, what)
+	}
+	if len(m.Policies) > 0 {
+		terminal.Say(out, "  newer policies: %s", strings.Join(m.Policies, ", "))
+	}
+	for _, note := range m.Notes {
+		terminal.Say(out, "note: %s", note)
+	}
+	for _, err := range m.Skipped {
+		terminal.Say(out, "NOT MERGED: %v", err)
+	}
+	terminal.Say(out, "recovered topics continue in new ranges; consumers get one LOST gap at the end of each old range")
 }

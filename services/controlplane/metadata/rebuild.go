@@ -1,0 +1,127 @@
+package metadata
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group"
+)
+
+// LevelSealing is the level from which a snapshot may hold sealing ranges.
+const LevelSealing storage.Level = 4
+
+// Rebuild edits a vnode's state outside its Raft log. Only a cluster recovery
+// may do that: the result is the snapshot from which the group restarts with
+// one member. It is for one goroutine.
+type Rebuild struct{ st state }
+
+// Rebuild starts from a copy of v, at the cluster's level or higher.
+func (v *View) Rebuild(level storage.Level) *Rebuild {
+	b := &Rebuild{st: v.st.clone()}
+	b.st.level = max(b.st.level, level)
+	return b
+}
+
+// Owns reports whether a topic name belongs to the vnode.
+func (v *View) Owns(name string) bool { return v.st.owns(name) }
+
+// Topic returns the active topic of a name, or nil.
+func (b *Rebuild) Topic(name string) *Topic {
+	e, _ := b.st.byName.Get(nameEntry{name: name})
+	return e.topic
+}
+
+// Put adds or replaces a topic, whose name must not be another active topic's.
+func (b *Rebuild) Put(t *Topic) {
+	if old := b.st.topic(t.UID); old != nil && old.State == TopicActive {
+		b.st.byName.Delete(nameEntry{name: old.Name})
+	}
+	b.st.put(t)
+	if t.State == TopicDeleting {
+		b.st.forgetGroups(t.UID)
+	}
+	if slices.ContainsFunc(t.owners, func(r *Range) bool { return r.State == RangeSealing }) {
+		b.st.level = max(b.st.level, LevelSealing)
+	}
+}
+
+// PutGroup replaces a consumer group by the result of a group.Restore.
+func (b *Rebuild) PutGroup(id GroupID, restore *group.Change) error {
+	g, err := group.Apply(nil, restore, Lineage{b.st.topic(id.Topic)})
+	if err != nil {
+		return err
+	}
+	b.st.groups.ReplaceOrInsert(groupEntry{GroupID: id, group: g})
+	b.st.level = max(b.st.level, LevelGroups)
+	return nil
+}
+
+// Finish returns the state as a broker will load it, which proves that it loads.
+func (b *Rebuild) Finish() (*View, error) {
+	var image bytes.Buffer
+	if err := (&View{st: b.st}).WriteSnapshot(&image); err != nil {
+		return nil, err
+	}
+	m := New(storage.CurrentLevel)
+	if err := m.Restore(&image); err != nil {
+		return nil, fmt.Errorf("rebuild vnode %d: %w", b.st.vnode, err)
+	}
+	return m.View(), nil
+}
+
+// WithRecoveredRanges returns a copy of t that takes ownership of ranges, which
+// are sorted by id. Each sealing range ends now if it has no open segment, and
+// otherwise when that segment is sealed.
+func (t Topic) WithRecoveredRanges(ranges []*Range, now storage.Time) *Topic {
+	t.ranges = ranges
+	t.segments = 0
+	for _, r := range ranges {
+		t.segments += r.Len()
+	}
+	withChildren(ranges)
+	for _, r := range ownersOf(ranges) {
+		if r.State == RangeSealing && r.Open == nil {
+			t.endSealingRange(r, now)
+		}
+	}
+	t.owners = ownersOf(t.ranges)
+	return &t
+}
+
+// endSealingRange seals r and adds its successor in r.NextTimeline. It modifies
+// t and r, which must not be published yet; the caller rebuilds t.owners.
+//
+// The lost brokers may have acknowledged more, so the range ends with a loss of
+// unknown size that every consumer crosses. If there is no room for it,
+// r.Restored still reports a gap to consumers that are past the end.
+func (t *Topic) endSealingRange(r *Range, now storage.Time) {
+	if last := r.Last(); (last == nil || last.Loss() == nil || last.LossKnown()) && r.Len() < MaxSegments {
+		empty := Segment{ID: storage.SegmentID{Range: r.ID, Seq: r.NextSegment}, Base: r.SealedEnd.Next(),
+			Quorum: 1, ReplicationFactor: 1, CreateTime: now}
+		r.AppendLostTail(empty, Held{End: r.SealedEnd}, now)
+		t.segments++
+	}
+	id := storage.RangeID{Topic: t.UID, Timeline: r.NextTimeline}
+	if t.Range(id) != nil {
+		id.Seq = t.lastSeq(id.Timeline) + 1
+	}
+	r.State = RangeSealed
+	r.NextTimeline = 0
+	r.Children = []storage.RangeID{id}
+	at, _ := t.rangeIndex(id)
+	parents := []Parent{{Range: r.ID, Slice: r.Slice, End: r.SealedEnd}}
+	t.ranges = slices.Insert(t.ranges, at, &Range{ID: id, Slice: r.Slice, State: RangeActive, Parents: parents})
+}
+
+// AppendLostTail adds seg to an unpublished range as a sealed segment that has
+// lost an unknown number of records after what is held.
+func (r *Range) AppendLostTail(seg Segment, held Held, now storage.Time) {
+	loss := giveUp(&seg, &SealSegment{End: held.End, DataBytes: held.DataBytes, Digest: held.Digest, Time: now})
+	seg.SealTime = now
+	seg.SealReason = SealOperator
+	r.Closed = append(slices.Clip(r.Closed), seg.With(Details{Loss: loss}))
+	r.SealedEnd = seg.End
+	r.NextSegment = max(r.NextSegment, seg.ID.Seq+1)
+}

@@ -1,0 +1,277 @@
+package restore
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/tier/manifests"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/manifest"
+)
+
+// mergeTopic plans a restore of the topic's newest known state, and then fills
+// the plan's holes and ends from surviving replicas. The result therefore never
+// has less than the restore. storage.ErrInvalid: the two do not make one topic.
+func (m *merger) mergeTopic(own *metadata.Topic, found *backup) (_ *metadata.Topic, added Addition, err error) {
+	state := found.newestState(m.survivor.Root.Cluster, own)
+	if err := checkSameHistory(own, found.manifest); err != nil {
+		return nil, added, err
+	}
+	if state.State == manifest.TopicDeleting {
+		t := *own
+		t.State = metadata.TopicDeleting
+		t.DeleteNonce = m.Nonce
+		t.DeleteTime = m.Now
+		t.MetaVersion = m.nextVersion(state.MetaVersion)
+		return &t, Addition{Deleted: true}, nil
+	}
+	plan, err := Plan(Input{Manifest: state, More: found.more, Have: trustManifest(found.more),
+		Timeline: m.Timeline, UID: state.UID, Name: state.Name})
+	if err != nil {
+		return nil, added, err
+	}
+	t, ranges := recordOf(plan)
+	if added.New = own == nil; added.New {
+		t.Nonce = m.Nonce
+		t.RestoreTime = m.Now
+	} else {
+		*t = *own
+		t.Labels = state.Labels
+		t.Policy = state.Policy
+		t.DeletionProtection = state.DeletionProtection
+	}
+	t.MetaVersion = m.nextVersion(state.MetaVersion)
+	// The successors are added again once the ends of their parents are known.
+	ranges = slices.DeleteFunc(ranges, func(r *metadata.Range) bool { return r.ID.Timeline == m.Timeline })
+	for i, r := range ranges {
+		rm := rangeMerger{merger: m, next: r, state: &state.Ranges[i], own: t.Range(r.ID), added: &added}
+		if rm.own == nil {
+			rm.own = &metadata.Range{}
+			added.Ranges++
+		}
+		if err := rm.mergeRange(); err != nil {
+			return nil, added, fmt.Errorf("topic %s: %w", t.Name, err)
+		}
+	}
+	t = t.WithRecoveredRanges(ranges, m.Now)
+	if err := manifests.Of(state.Cluster, t).Check(); err != nil {
+		return nil, added, fmt.Errorf("topic %s: %w", t.Name, err)
+	}
+	return t, added, nil
+}
+
+// trustManifest is an Input.Have that keeps each object unless a later upload has
+// replaced it. The audit of the running cluster finds missing objects.
+func trustManifest(more []Object) func(storage.RangeID, *manifest.Segment) string {
+	latest := indexObjects(more)
+	return func(r storage.RangeID, s *manifest.Segment) string {
+		o := latest[storage.SegmentID{Range: r, Seq: s.Seq}]
+		if o.matches(s) && (o.Name.Attempt > s.Object.Attempt || !s.Object.Origin.IsZero()) {
+			return ""
+		}
+		return s.Object.Bucket
+	}
+}
+
+// checkSameHistory refuses a manifest that contradicts the survivor's metadata,
+// as one written by a clone of the cluster does. Either may be nil.
+func checkSameHistory(own *metadata.Topic, m *manifest.Topic) error {
+	if own == nil || m == nil {
+		return nil
+	}
+	shared, same := 0, true
+	for _, saved := range m.Ranges {
+		r := own.Range(saved.ID)
+		if r == nil {
+			continue
+		}
+		shared++
+		same = same && r.Slice == saved.Slice && !slices.ContainsFunc(saved.Segments, func(s manifest.Segment) bool {
+			seg := r.Segment(s.Seq)
+			closed := seg != nil && seg != r.Open && s.State != manifest.SegmentOpen
+			return closed && (seg.End != s.End || seg.Digest != s.Digest)
+		})
+	}
+	older := len(m.Ranges) // ranges are never removed
+	if m.MetaVersion > own.MetaVersion {
+		older = len(own.Ranges())
+	}
+	if !same || shared != older {
+		return fmt.Errorf("topic %s has a different history in the bucket: %w", own.Name, storage.ErrInvalid)
+	}
+	return nil
+}
+
+// rangeMerger edits one range of a restore plan.
+type rangeMerger struct {
+	*merger
+	next  *metadata.Range // from the plan
+	state *manifest.Range // the newest known state
+	own   *metadata.Range // the survivor's; empty if it has none
+	added *Addition
+}
+
+func (m rangeMerger) mergeRange() (err error) {
+	r := m.next
+	for i, seg := range r.Closed {
+		if r.Closed[i], err = m.mergeSegment(seg); err != nil {
+			return err
+		}
+	}
+	if r.Start == m.own.Start { // expired segments keep their deletion grace
+		n := 0
+		for n < len(m.own.Closed) && m.own.Closed[n].DeleteTime() != 0 {
+			n++
+		}
+		r.Closed = slices.Concat(m.own.Closed[:n], r.Closed)
+	}
+	if m.state.State.Closed() {
+		return nil
+	}
+	r.State = metadata.RangeSealing
+	r.NextTimeline = m.Timeline
+	tail := metadata.Segment{ID: storage.SegmentID{Range: r.ID, Seq: r.NextSegment}, Base: r.SealedEnd.Next(),
+		Quorum: 1, ReplicationFactor: 1, CreateTime: m.Now}
+	if r.SealedEnd == m.state.SealedEnd {
+		tail.ID.Seq = m.firstUnsealed()
+	}
+	if open := m.own.Open; open != nil && open.ID == tail.ID && m.onOthers(open) {
+		r.Open = open // only the seal protocol can ask the other replicas
+		return nil
+	}
+	held, err := m.attachReplica(&tail, storage.EndAfter(storage.MaxOffset, 1))
+	if held.DataBytes > 0 {
+		r.AppendLostTail(tail, held, m.Now)
+	}
+	return err
+}
+
+// firstUnsealed returns the seq that follows the closed segments of m.state.
+func (m rangeMerger) firstUnsealed() uint32 {
+	if all := m.state.Segments; len(all) > 0 && all[len(all)-1].State == manifest.SegmentOpen {
+		return all[len(all)-1].Seq
+	}
+	return m.state.NextSegment
+}
+
+// mergeSegment adds what the survivor knows to a planned segment.
+func (m rangeMerger) mergeSegment(planned *metadata.Segment) (*metadata.Segment, error) {
+	if !m.added.New {
+		planned.CreateTime = planned.SealTime // retention and deduplication continue
+	}
+	if planned.Object == nil && planned.Base == m.state.SealedEnd.Next() {
+		planned.ID.Seq = m.firstUnsealed() // a hole before a later object
+	}
+	own := m.own.Segment(planned.ID.Seq)
+	seg := m.findSeal(planned, own)
+	o := planned.Object
+	if o == nil {
+		return m.fillHole(planned, seg)
+	}
+	if *o.Origin == (metadata.Origin{Cluster: m.survivor.Root.Cluster, Topic: seg.ID.Range.Topic}) {
+		o.Origin = nil
+		seg.Attempt = max(seg.Attempt, o.Attempt)
+	}
+	if own == nil || own.Object == nil {
+		m.added.Segments++
+	}
+	seg.Object = o
+	return seg, nil
+}
+
+// findSeal returns a copy of the segment as it was sealed, with the replicas that
+// the survivor knows. It returns planned if only objects describe the segment.
+func (m rangeMerger) findSeal(planned, own *metadata.Segment) *metadata.Segment {
+	i, ok := slices.BinarySearchFunc(m.state.Segments, planned.ID.Seq, func(s manifest.Segment, seq uint32) int {
+		return cmp.Compare(s.Seq, seq)
+	})
+	if !ok || m.state.Segments[i].State != manifest.SegmentSealed {
+		return planned
+	}
+	saved := &m.state.Segments[i]
+	seg := restoredSegment(m.state, saved)
+	seg.CreateTime = planned.CreateTime
+	switch {
+	case own == nil:
+	case own.State == metadata.SegmentSealed && remainingOf(own) == remainingOf(seg):
+		*seg = *own
+		seg.Object = nil
+	case planned.Object == nil && m.onOthers(own):
+		seg.Replicas = own.Replicas
+	}
+	if planned.Object == nil {
+		seg.LocalWanted = metadata.MaxReplicas
+	}
+	seg.Attempt = saved.Attempt
+	return seg
+}
+
+func remainingOf(seg *metadata.Segment) (h metadata.Held) {
+	h.End, h.DataBytes, h.Digest = seg.Remaining()
+	return h
+}
+
+// fillHole returns seg if a replica of it remains, and otherwise the hole, less
+// the records that the survivor's disk holds.
+func (m rangeMerger) fillHole(hole, seg *metadata.Segment) (*metadata.Segment, error) {
+	end := hole.End
+	if seg != hole {
+		end = remainingOf(seg).End
+		// An unread bucket may hold the object, so no loss is recorded then.
+		if !seg.HasData() || m.onOthers(seg) || m.onDisk(seg, end) || m.partial && len(seg.Replicas) > 0 {
+			return seg, nil
+		}
+	}
+	hole.Attempt = seg.Attempt
+	held, err := m.attachReplica(hole, end)
+	if held.End == hole.End {
+		hole.DataBytes = held.DataBytes
+		hole.Digest = held.Digest
+		return hole.With(metadata.Details{}), err
+	}
+	loss := &metadata.Loss{From: held.End.Next(), DataBytes: held.DataBytes, Digest: held.Digest, Time: m.Now}
+	return hole.With(metadata.Details{Loss: loss}), err
+}
+
+func (m *merger) onOthers(seg *metadata.Segment) bool {
+	return slices.ContainsFunc(seg.Replicas, func(b storage.BrokerID) bool { return slices.Contains(m.Others, b) })
+}
+
+// onDisk reports whether the survivor is a replica of seg that is neither missing
+// nor short. A damaged one counts: `segment resolve` saves more than its prefix.
+func (m *merger) onDisk(seg *metadata.Segment, end storage.End) bool {
+	listed := slices.Contains(seg.Replicas, m.Self)
+	if !listed || m.Disk == nil {
+		return listed
+	}
+	info, err := m.Disk.Info(seg.ID)
+	if err != nil {
+		return !errors.Is(err, storage.ErrUnknownSegment)
+	}
+	return info.End >= end
+}
+
+// attachReplica makes the survivor the only replica of seg if its disk has
+// verified records of it below limit, and returns their extent.
+func (m *merger) attachReplica(seg *metadata.Segment, limit storage.End) (metadata.Held, error) {
+	none := metadata.Held{End: storage.EndBefore(seg.Base)}
+	if m.Disk == nil {
+		return none, nil
+	}
+	if info, err := m.Disk.Info(seg.ID); err == nil && info.Base != seg.Base {
+		return none, nil
+	}
+	have, _, err := m.Disk.Prefix(seg.ID, limit)
+	if err != nil && !errors.Is(err, storage.ErrUnknownSegment) {
+		return none, err
+	}
+	if have.End <= none.End {
+		return none, nil
+	}
+	seg.Replicas = []storage.BrokerID{m.Self}
+	seg.LocalWanted = metadata.MaxReplicas
+	return metadata.Held{End: have.End, DataBytes: uint64(have.Bytes), Digest: have.Digest}, nil
+}

@@ -1,0 +1,163 @@
+package restore
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/tier/claim"
+	"github.com/malachilog/malachi/services/tier/manifests"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/manifest"
+	"github.com/malachilog/malachi/tiering/objectstore"
+)
+
+// Survey is what a cluster's buckets hold, as read for a cluster recovery.
+type Survey struct {
+	survivor controlplane.Metadata
+	buckets  []surveyedBucket
+	cluster  *manifest.Cluster // the newest; nil if there is none
+	topics   map[storage.TopicUID]*backup
+	notes    []string
+}
+
+type surveyedBucket struct {
+	url   string
+	claim tiering.Claim // the last one in the bucket
+	err   error         // why it was not read completely
+}
+
+// backup is what the buckets hold of one topic.
+type backup struct {
+	manifest *manifest.Topic // the newest; nil if none is readable
+	more     []Object
+	groups   []manifest.GroupPlace
+}
+
+// OpenFunc opens a bucket for reading. The bucket stays the opener's to close.
+type OpenFunc func(ctx context.Context, url string) (objectstore.Bucket, error)
+
+// SurveyBuckets reads the broker's own bucket (empty: none), those that the
+// survivor knows, and those that policies in them name. It writes nothing.
+// Merge reports the buckets that could not be read.
+func SurveyBuckets(ctx context.Context, survivor controlplane.Metadata, own string, open OpenFunc) *Survey {
+	s := &Survey{survivor: survivor, topics: map[storage.TopicUID]*backup{}}
+	add := func(url string) {
+		url = survivor.Root.Place(url).URL
+		if url != "" && !slices.ContainsFunc(s.buckets, func(b surveyedBucket) bool { return b.url == url }) {
+			s.buckets = append(s.buckets, surveyedBucket{url: url})
+		}
+	}
+	for _, b := range survivor.Root.Buckets {
+		if b.Claim.Epoch > 0 {
+			add(b.URL)
+		}
+	}
+	add(own)
+	for _, p := range survivor.Root.Policies {
+		add(p.TieringBucket)
+	}
+	for i := 0; i < len(s.buckets); i++ {
+		s.buckets[i].err = s.readBucket(ctx, &s.buckets[i], open)
+		for _, p := range s.newerPolicies() {
+			add(BucketOf(p))
+		}
+	}
+	return s
+}
+
+// newerPolicies returns the buckets' policies, unless the survivor's are newer.
+func (s *Survey) newerPolicies() []manifest.Policy {
+	if s.cluster == nil || s.cluster.Version < s.survivor.Root.PolicyVersion {
+		return nil
+	}
+	return s.cluster.Policies
+}
+
+func (s *Survey) readBucket(ctx context.Context, at *surveyedBucket, open OpenFunc) error {
+	cluster, known := s.survivor.Root.Cluster, s.survivor.Root.Claim(at.url)
+	b, err := open(ctx, at.url)
+	if err == nil {
+		at.claim, err = claim.Latest(ctx, b, cluster, known)
+	}
+	if errors.Is(err, objectstore.ErrNoBucket) && known.Epoch == 0 {
+		return nil // configured, but never written to
+	}
+	if err != nil {
+		return err
+	}
+	c, err := manifest.NewestCluster(ctx, b, cluster)
+	switch {
+	case errors.Is(err, objectstore.ErrNotFound):
+	case errors.Is(err, storage.ErrCorrupt):
+		s.notes = append(s.notes, "policies: "+err.Error())
+	case err != nil:
+		return err
+	case c.Level > storage.CurrentLevel:
+		return fmt.Errorf("the cluster reached feature level %d: %w", c.Level, storage.ErrNewerFormat)
+	case s.cluster == nil || c.Version > s.cluster.Version:
+		s.cluster = c
+	}
+	uids, _, err := manifest.Topics(ctx, b, cluster)
+	if err != nil {
+		return err
+	}
+	for _, uid := range uids {
+		if err := s.readTopic(ctx, Source{Bucket: b, URL: at.url}, uid); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *Survey) readTopic(ctx context.Context, src Source, uid storage.TopicUID) error {
+	cluster := s.survivor.Root.Cluster
+	m, note, err := manifest.NewestReadable(ctx, src.Bucket, cluster, uid)
+	if errors.Is(err, storage.ErrCorrupt) {
+		s.notes = append(s.notes, err.Error())
+	} else if err != nil {
+		return err
+	}
+	found := s.topics[uid]
+	if found == nil {
+		found = &backup{}
+		s.topics[uid] = found
+	}
+	if m != nil && (found.manifest == nil || m.MetaVersion > found.manifest.MetaVersion) {
+		found.manifest = m
+	}
+	var own *metadata.Topic
+	for _, v := range s.survivor.Vnodes {
+		if t := v.TopicByUID(uid); t != nil {
+			own = t
+		}
+	}
+	if m = found.newestState(cluster, own); m == nil || m.State == manifest.TopicDeleting {
+		return nil
+	}
+	_, more, err := listObjects(ctx, src, m)
+	if err != nil {
+		return err
+	}
+	found.more = append(found.more, more...)
+	r := Restorable{Note: note}
+	groups, err := groupsOf(ctx, src.Bucket, m, &r)
+	found.groups = append(found.groups, groups...)
+	if r.Note != "" {
+		s.notes = append(s.notes, "topic "+m.Name+": "+r.Note)
+	}
+	return err
+}
+
+// newestState returns the later of the survivor's state and the manifest. Both
+// are states of one Raft log, so the later one includes the earlier.
+func (b *backup) newestState(cluster storage.ClusterID, own *metadata.Topic) *manifest.Topic {
+	if own == nil || b.manifest != nil && b.manifest.MetaVersion > own.MetaVersion {
+		return b.manifest
+	}
+	return manifests.Of(cluster, own)
+}
