@@ -39,6 +39,8 @@ type said struct {
 	// Cursor has a third of "orders" behind it, Read.
 	Cursor string
 	Read   int
+	// Level is the feature level; absent means 1. From level 3 on, see elastic_test.go.
+	Level int32
 }
 
 func ask(t *testing.T, c *client.Client) (s said) {
@@ -104,6 +106,7 @@ func TestFreeze(t *testing.T) {
 			write(topic, 0, n*2/3)
 		}
 		write("gone", 0, 30)
+		writeElasticTopic(t, b, *freeze)
 		b.malachi(*freeze, "tiering", "flush")
 		c := connect(t, "none", b)
 		until(t, "the copies of what is cold are gone", func() bool {
@@ -114,7 +117,9 @@ func TestFreeze(t *testing.T) {
 		for topic, n := range written {
 			write(topic, n*2/3, n)
 		}
+		sendBatch(t, b, 2, elasticRecords, elasticRecords+keys) // the open segments begin with a producer table
 		s := ask(t, c)
+		s.Level = readLevel(t, c)
 		reader, err := c.Consume("orders", client.ConsumeConfig{MaxRecords: 10, ExitAtEnd: true})
 		if err != nil {
 			t.Fatal(err)
@@ -219,8 +224,9 @@ func read(t *testing.T, c *client.Client, topic string, from client.Start) (coun
 func TestFrozenFolders(t *testing.T) {
 	inv.Covers(t, "INV-O8")
 	binary := present(t)
-	for _, name := range []string{"f04c156-stopped", "f04c156-killed"} {
+	for _, name := range []string{"f04c156-stopped", "f04c156-killed", "c209524-stopped", "c209524-killed"} {
 		t.Run(name, func(t *testing.T) {
+			t.Setenv("MALACHI_PRODUCER_EXPIRY", "876000h") // however old the archive is
 			dir, before := frozen(t, name)
 			b := newBroker(t, dir, single)
 			b.start(binary)
@@ -242,8 +248,14 @@ func TestFrozenFolders(t *testing.T) {
 			if got, _ := read(t, c, "bills", client.Earliest()); got != written["bills"]+1 {
 				t.Errorf("with one more record there are %d", got)
 			}
-			if res, err := c.Admin().GetClusterStatus(t.Context(), &v1.GetClusterStatusRequest{}); err != nil || res.GetLevel() != 1 {
-				t.Errorf("the cluster is at level %d, %v: only an operator raises it", res.GetLevel(), err)
+			if level := readLevel(t, c); level != max(before.Level, 1) {
+				t.Errorf("the cluster is at level %d: only an operator raises it", level)
+			}
+			if before.Level >= 3 {
+				if !sendBatch(t, b, 1, elasticRecords/2, elasticRecords) {
+					t.Error("the release's producer table does not recognize a repeated batch")
+				}
+				checkElasticTopic(t, c, elasticRecords+keys)
 			}
 			b.stop()
 		})
@@ -253,8 +265,14 @@ func TestFrozenFolders(t *testing.T) {
 // TestFrozenBucket restores the bucket of a release onto an empty broker.
 func TestFrozenBucket(t *testing.T) {
 	inv.Covers(t, "INV-O8")
+	for _, r := range releases {
+		t.Run(r.commit, func(t *testing.T) { restoreFrozenBucket(t, r.commit) })
+	}
+}
+
+func restoreFrozenBucket(t *testing.T, commit string) {
 	binary := present(t)
-	dir, before := frozen(t, "f04c156-killed")
+	dir, before := frozen(t, commit+"-killed")
 	b := newBroker(t, t.TempDir(), strings.ReplaceAll(single, bucket, bucket+"-of-its-own"))
 	b.start(binary)
 	b.malachi(binary, "restore", "--from", "dir:"+filepath.Join(dir, "bucket"), "--yes")
@@ -268,6 +286,9 @@ func TestFrozenBucket(t *testing.T) {
 		if got, first := read(t, c, topic, client.Earliest()); got != n*2/3 || first != 0 {
 			t.Errorf("%s comes back with %d records from %d on, %d were in the bucket", topic, got, first, n*2/3)
 		}
+	}
+	if before.Level >= 3 {
+		checkElasticTopic(t, c, elasticRecords)
 	}
 }
 

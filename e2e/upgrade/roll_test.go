@@ -21,23 +21,29 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// release is the newest commit that counts as released: a rolling restart leads from it to this build, and back.
-const release = "f04c156"
+// releases are the commits from which a rolling restart leads to this build, and back.
+var releases = []struct {
+	commit string
+	level  int32 // the highest that it supports
+}{
+	{"f04c156", 1},
+	{"c209524", 3},
+}
 
-// released is its binary, built from the history of this repository; empty where that does not reach so far.
-var released = sync.OnceValues(func() (string, error) {
+// buildRelease builds a commit of this repository. The path is empty if the clone lacks the commit.
+func buildRelease(release string) (string, error) {
 	if exec.Command("git", "cat-file", "-e", release+"^{commit}").Run() != nil {
 		return "", nil
 	}
 	dir := filepath.Join(binaries, release)
-	if err := os.Mkdir(dir, 0o700); err != nil {
+	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return "", err
 	}
 	if out, err := exec.Command("sh", "-c", "git -C ../.. archive "+release+" | tar -x -C "+dir).CombinedOutput(); err != nil {
 		return "", fmt.Errorf("unpack %s: %w\n%s", release, err, out)
 	}
 	return compile("malachi-"+release, dir)
-})
+}
 
 // trio plans three brokers that found a cluster.
 func trio(t *testing.T) (all []*broker) {
@@ -137,7 +143,13 @@ func tree(t *testing.T, dir string) string {
 // TestThereAndBack takes a cluster of the release over by a rolling restart under load, back again, and over once more; then it raises the level, which ends the way back.
 func TestThereAndBack(t *testing.T) {
 	inv.Covers(t, "INV-O8", "INV-M17")
-	older, err := released()
+	for _, r := range releases {
+		t.Run(r.commit, func(t *testing.T) { rollThereAndBack(t, r.commit, r.level+1) })
+	}
+}
+
+func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
+	older, err := buildRelease(release)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -174,27 +186,32 @@ func TestThereAndBack(t *testing.T) {
 	}
 	roll(newer, all[:2]...)
 	all[1].malachi(newer, "topic", "create", "of-both")
-	if err := level(2); err == nil {
+	if nextLevel > 3 { // each version's client against the other's broker
+		all[0].malachi(older, "topic", "update", "roll", "--ranges", "8")
+		all[0].malachi(older, "consume", "roll", "--group", "g", "-n", "20")
+		all[2].malachi(newer, "consume", "roll", "--group", "g", "-n", "20")
+	}
+	if err := level(nextLevel); err == nil {
 		t.Error("the level is raised while a broker does not understand it")
 	}
 	roll(newer, all[2])
 	roll(older, all...)
 	all[2].malachi(older, "topic", "create", "of-the-older")
 	roll(newer, all...)
-	if err := level(2); err != nil {
+	if err := level(nextLevel); err != nil {
 		t.Fatalf("raise the level: %v", err)
 	}
-	all[0].malachi(newer, "topic", "create", "of-level-2")
+	all[0].malachi(newer, "topic", "create", "of-the-next-level")
 	grow()
 	late := all[1]
 	late.stop()
 	before := tree(t, filepath.Join(late.dir, "data"))
 	late.launch(older)
 	if code := late.exit(); code != exitFolder {
-		t.Errorf("the release ends with exit code %d on a folder of level 2, not %d", code, exitFolder)
+		t.Errorf("the release ends with exit code %d on a directory of a higher level, not %d", code, exitFolder)
 	}
 	if tree(t, filepath.Join(late.dir, "data")) != before {
-		t.Error("the release has changed a folder of level 2")
+		t.Error("the release has changed a directory of a higher level")
 	}
 	late.start(newer)
 	counts := stop()
