@@ -23,6 +23,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/fetch/groups"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/storage"
@@ -181,25 +182,33 @@ func metricsPage(t *testing.T) string {
 
 func limitsPage(*testing.T) string {
 	var out strings.Builder
-	out.WriteString("# Limits\n\nWhat is beyond a limit is refused at once, with `LIMIT_EXCEEDED` and the limit's name.\n\n| what | at most |\n| --- | --- |\n")
-	size := func(n uint64) string { return strings.ReplaceAll(terminal.Size(n), ".0 ", " ") }
+	out.WriteString("# Limits\n\nInput beyond a limit is refused immediately. For the limits in the first table the reason is `LIMIT_EXCEEDED`, and the\n" +
+		"error's metadata has `limit`, `limit_UNIT` and, where known, `actual_UNIT` and `record_index`. The HTTP status is 429, but a retry\n" +
+		"cannot succeed. A record's size includes key and headers. The records of a request that go to one range make one batch.\n\n" +
+		"| `limit` | applies to | at most |\n| --- | --- | --- |\n")
+	for _, l := range []storage.Limit{
+		storage.LimitRecord, storage.LimitKey, storage.LimitHeaders, storage.LimitHeaderKey, storage.LimitJSONDepth,
+		storage.LimitRecords, storage.LimitBatch, storage.LimitRequest, storage.LimitFields, storage.LimitCursor,
+		metadata.LimitLabels, metadata.LimitLabelKey, metadata.LimitLabelValue,
+	} {
+		most := fmt.Sprintf("%d %s", l.Max, l.Unit)
+		if l.Unit == "bytes" {
+			most = strings.ReplaceAll(terminal.Size(uint64(l.Max)), ".0 ", " ")
+		}
+		fmt.Fprintf(&out, "| `%s` | %s | %s |\n", l.Name, l.Subject, most)
+	}
+	out.WriteString("\n| what | at most |\n| --- | --- |\n")
 	for _, l := range [][2]string{
-		{"a record: key, value and headers", size(storage.MaxRecordBytes)},
-		{"a key", size(storage.MaxKeyBytes)},
-		{"headers of a record", fmt.Sprint(storage.MaxHeaders)},
-		{"a header's key", size(storage.MaxHeaderKey)},
-		{"records of one batch", fmt.Sprint(storage.MaxBatchRecords)},
-		{"a request, and the records in it that go to one range", size(storage.MaxRequestBytes)},
 		{"a topic's name", fmt.Sprint(storage.MaxTopicName) + " characters"},
 		{"ranges that a topic begins with", fmt.Sprint(storage.MaxInitialRanges)},
 		{"ranges of a topic at a time; in its life", fmt.Sprintf("%d; %d", metadata.MaxActiveRanges, metadata.MaxRanges)},
-		{"a cursor", size(storage.MaxCursorBytes)},
 		{"topics of a cluster", fmt.Sprint(metadata.MaxTopics) + " for each metadata group (`vnodes`)"},
 		{"segments of a topic", fmt.Sprint(metadata.MaxSegments) + ", those that wait for their deletion aside"},
 		{"consumer groups of a cluster", fmt.Sprint(metadata.MaxGroups) +
 			" for each metadata group (`vnodes`); one topic may have them all"},
 		{"a consumer group's name", fmt.Sprint(storage.MaxTopicName) + " characters"},
 		{"members of a consumer group", fmt.Sprint(group.MaxMembers)},
+		{"a member's name", fmt.Sprint(groups.MaxMemberName) + " B"},
 		{"a member's session timeout", fmt.Sprintf("%d s (at least %d s)",
 			group.MaxSessionMS/1000, group.MinSessionMS/1000)},
 	} {

@@ -45,6 +45,7 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	loops.Go(func() error { return b.retire(loopsCtx) })
 	loops.Go(func() error { b.monitorHealth(loopsCtx); return nil })
 	loops.Go(func() error { b.tier.Run(loopsCtx); return nil })
+	loops.Go(func() error { b.expireGroups(loopsCtx); return nil })
 	loops.Go(func() error { b.groups.Run(loopsCtx); return nil })
 	loops.Go(func() error { b.groups.Count(loopsCtx); return nil })
 	b.setHealth(grpchealth.StatusServing)

@@ -79,6 +79,9 @@ func (c *Coordinator) reconcileTopic(t *metadata.Topic, brokers map[storage.Brok
 
 // due says why the open segment of a range is due for a pass, or nothing.
 func (c *Coordinator) due(r *metadata.Range, brokers map[storage.BrokerID]placement.Broker) replication.Reason {
+	if r.State == metadata.RangeSealing { // after a cluster recovery, even if its primary still serves
+		return replication.ReasonRestart
+	}
 	now := c.deps.Now()
 	policy, err := c.policyOf(r)
 	s := situation{

@@ -140,8 +140,8 @@ func (s *Service) join(ctx context.Context, req *v1.JoinRequest) (*member, error
 	if session < group.MinSessionMS || session > group.MaxSessionMS {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "session_ms %d: want %d to %d, or 0 for %d", session, group.MinSessionMS, group.MaxSessionMS, defaultSession/time.Millisecond)
 	}
-	if len(req.GetName()) > maxMemberName {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "name of %d bytes: want at most %d", len(req.GetName()), maxMemberName)
+	if len(req.GetName()) > MaxMemberName {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "name of %d bytes: want at most %d", len(req.GetName()), MaxMemberName)
 	}
 	t, g, err := s.deps.Records.Group(ctx, req.GetTopic(), req.GetGroup())
 	if err != nil {
@@ -175,7 +175,8 @@ func (s *Service) join(ctx context.Context, req *v1.JoinRequest) (*member, error
 	return m, nil
 }
 
-const maxMemberName = 250
+// MaxMemberName bounds the name of a member, in bytes.
+const MaxMemberName = 250
 
 // tell is act with what a member has worked off by the group's record. If a range has changed hands since that was read, it is read anew: a command may be applied twice before it is
 // answered, and the second time the range is somebody else's.

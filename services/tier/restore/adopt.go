@@ -33,6 +33,9 @@ func (s *Service) needsSource(was *metadata.Segment) bool {
 // bucket to copy to), storage.ErrConflict (tiering is paused, or somebody else is at it), storage.ErrCorrupt (some were not copied, for that reason), storage.ErrUnavailable.
 func (s *Service) Adopt(ctx context.Context, name string, told func(Adopted)) error {
 	t, err := s.deps.ControlPlane.Topic(ctx, name)
+	if err == nil {
+		_, err = s.deps.ControlPlane.ReadState(ctx) // the refusals below are final
+	}
 	if err != nil {
 		return err
 	}

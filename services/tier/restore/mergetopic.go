@@ -35,6 +35,7 @@ func (m *merger) mergeTopic(own *metadata.Topic, found *backup) (_ *metadata.Top
 	}
 	t, ranges := recordOf(plan)
 	if added.New = own == nil; added.New {
+		t.State = metadata.TopicActive
 		t.Nonce = m.Nonce
 		t.RestoreTime = m.Now
 	} else {

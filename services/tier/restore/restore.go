@@ -35,6 +35,7 @@ import (
 
 // ControlPlane records what is restored.
 type ControlPlane interface {
+	ReadState(context.Context) (*root.State, error)
 	// Topic reads a topic behind everything that was decided before the call.
 	Topic(ctx context.Context, name string) (*metadata.Topic, error)
 	NewNonce() (metadata.Nonce, error)
@@ -310,6 +311,9 @@ func (s *Service) uses(url string) bool {
 // it was set back, comes back as another topic, too: under its old id it would write over what it reads. Errors:
 // storage.ErrTopicExists, storage.ErrConflict, storage.ErrInvalid (nothing of it can come back), storage.ErrUnavailable.
 func (s *Service) Topic(ctx context.Context, url string, cluster storage.ClusterID, uid storage.TopicUID, want Wanted) (Restorable, error) {
+	if _, err := s.deps.ControlPlane.ReadState(ctx); err != nil { // policies and the pause flag decide below
+		return Restorable{}, err
+	}
 	newUID := uid
 	want.Topic = "" // uid says which
 	if want.As != "" || cluster == s.buckets.Cluster {

@@ -1,0 +1,102 @@
+package drill
+
+import (
+	"bytes"
+	"fmt"
+	"maps"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/inv"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+// TestRecoverOnALaggingSurvivor recovers on a broker that missed a split, records,
+// a policy and a consumer group, all of which had been flushed.
+func TestRecoverOnALaggingSurvivor(t *testing.T) {
+	inv.Covers(t, "INV-C16", "INV-T18")
+	c := newCluster(t, 3)
+	bucket := filepath.Join(t.TempDir(), "bucket")
+	for _, b := range c.nodes {
+		b.extra += fmt.Sprintf("bucket: %q\n", "dir:"+bucket)
+	}
+	c.start()
+	c.settled(c.nodes...)
+	survivor := c.nodes[2]
+	run := func(at *node, args ...string) {
+		t.Helper()
+		if out, err := exec.Command(c.binary, append(args, "--server", at.ports[0])...).CombinedOutput(); err != nil {
+			t.Fatalf("%v: %v\n%s", args, err, out)
+		}
+	}
+	write := func(round int) {
+		t.Helper()
+		var records []client.Record
+		for k := range 20 {
+			records = append(records, client.Record{Key: fmt.Append(nil, k), Value: fmt.Append(nil, round)})
+		}
+		if err := c.client().Produce(t.Context(), topic, records...); err != nil {
+			t.Fatal(err)
+		}
+	}
+	c.create(1)
+	write(1)
+	survivor.kill()
+	run(c.nodes[0], "topic", "update", topic, "--ranges", "2")
+	write(2)
+	run(c.nodes[0], "policy", "create", "missed")
+	run(c.nodes[0], "group", "reset", topic, "g", "--to", "latest")
+	run(c.nodes[0], "tiering", "flush")
+	write(3) // only on the disks that are lost
+	cursorFile := filepath.Join(t.TempDir(), "cursor")
+	run(c.nodes[0], "consume", topic, "--exit-at-end", "--cursor-file", cursorFile)
+	c.nodes[0].kill()
+	c.nodes[1].kill()
+
+	recoverCluster := func() ([]byte, error) {
+		return exec.Command(c.binary, "cluster", "recover", "--yes", "--config", survivor.config()).CombinedOutput()
+	}
+	if err := os.Rename(bucket, bucket+".unmounted"); err != nil {
+		t.Fatal(err)
+	}
+	if out, err := recoverCluster(); err == nil || !bytes.Contains(out, []byte("nothing was changed")) {
+		t.Fatalf("without the bucket: %v\n%s", err, out)
+	}
+	if err := os.Rename(bucket+".unmounted", bucket); err != nil {
+		t.Fatal(err)
+	}
+	if out, err := recoverCluster(); err != nil {
+		t.Fatalf("%v\n%s", err, out)
+	}
+	begin(survivor)
+	run(survivor, "policy", "describe", "missed")
+	run(survivor, "policy", "update", "default", "--replication-factor", "1")
+	write(4)
+	run(survivor, "topic", "update", topic, "--ranges", "4")
+	write(5)
+	run(survivor, "tiering", "flush")
+
+	saved, err := os.ReadFile(cursorFile)
+	if err != nil {
+		t.Fatal(err)
+	}
+	fields := strings.Fields(string(saved))
+	for from, want := range map[client.Start]map[int]int{
+		client.Earliest(): {1: 20, 2: 20, 4: 20, 5: 20}, client.Cursor(fields[len(fields)-1]): {4: 20, 5: 20},
+	} {
+		rounds, gaps := map[int]int{}, 0
+		cfg := client.ConsumeConfig{From: from, ExitAtEnd: true, OnGap: func(client.Gap) { gaps++ }}
+		err := consume(t.Context(), c.client(survivor), topic, cfg, func(e entry) { rounds[e.n]++ })
+		if err != nil || gaps != 2 || !maps.Equal(rounds, want) {
+			t.Errorf("read %v with %d gaps, want %v with one for each range: %v", rounds, gaps, want, err)
+		}
+	}
+	group, err := c.client(survivor).Groups().DescribeGroup(t.Context(), &v1.DescribeGroupRequest{Topic: topic, Group: "g"})
+	if lag := group.GetLag(); err != nil || lag < 40 || lag > 50 { // control batches count too
+		t.Errorf("the group's lag is %d, want about 40: %v", lag, err)
+	}
+}
