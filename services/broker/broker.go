@@ -260,7 +260,7 @@ func (b *Broker) compose(context.Context) error {
 			Buckets: b.cfg.buckets(),
 		}),
 	}
-	b.services = gateServices(b.services, b.health.WhileHealthy)
+	b.services = b.gateServices(b.services)
 	return b.telemetry.Observe(telemetry.Gauges{
 		Journal: b.store.Stats, StorageFailed: func() bool { return b.store.Failed() != nil }, DiskFull: b.anyFull,
 		Disk: b.disk, DiskReserve: b.store.CheckSpace, Serving: func() int { return len(b.replicas.Serving()) }, Topics: func() int { return coordinated(b.cp.Status().Vnodes) },

@@ -2,10 +2,12 @@ package broker
 
 import (
 	"context"
+	"fmt"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
 )
 
 // gate turns producers and consumers away while this broker is degraded.
@@ -16,11 +18,30 @@ type gate struct {
 	malachiv1connect.FetchServiceHandler
 	malachiv1connect.GroupServiceHandler
 	whileHealthy func() context.Context
+	checkQuorum  func(topic string) error
 }
 
-func gateServices(s rpc.Services, whileHealthy func() context.Context) rpc.Services {
-	g := &gate{s.Produce, s.Fetch, s.Group, whileHealthy}
+func (b *Broker) gateServices(s rpc.Services) rpc.Services {
+	g := &gate{s.Produce, s.Fetch, s.Group, b.health.WhileHealthy, b.checkQuorum}
 	return rpc.Services{Produce: g, Fetch: g, Group: g, Admin: s.Admin}
+}
+
+// checkQuorum fails if this broker is in a minority that is too small to commit
+// a record of the topic. It is not degraded then: the others might be down.
+func (b *Broker) checkQuorum(topic string) error {
+	if !b.presence.Blind() {
+		return nil
+	}
+	t, ok := b.cp.CachedTopic(topic)
+	if !ok {
+		return nil
+	}
+	live := 1 + len(b.listLivePeers())
+	if policy, resolved := b.cp.PolicyOf(t); resolved && live < policy.Quorum() {
+		return fmt.Errorf("a write needs %d brokers, and this one sees only %d: %w",
+			policy.Quorum(), live, storage.ErrUnavailable)
+	}
+	return nil
 }
 
 // guardRead runs read, and interrupts it if the broker becomes degraded.
@@ -41,6 +62,11 @@ func (g *gate) guardRead(ctx context.Context, read func(context.Context) error) 
 func (g *gate) Produce(ctx context.Context, req *v1.ProduceRequest) (*v1.ProduceResponse, error) {
 	if err := context.Cause(g.whileHealthy()); err != nil {
 		return nil, err
+	}
+	if len(req.GetBatches()) > 0 { // an SDK tries another broker; plain records wait for the others to return
+		if err := g.checkQuorum(req.GetTopic()); err != nil {
+			return nil, err
+		}
 	}
 	return g.ProduceServiceHandler.Produce(ctx, req)
 }

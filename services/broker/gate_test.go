@@ -15,6 +15,8 @@ func TestDegradedBrokerTurnsClientsAway(t *testing.T) {
 	defer degrade(nil)
 	g := &gate{whileHealthy: func() context.Context { return healthy }} // a call that passes would panic
 	errs := map[string]error{}
+	g.checkQuorum = func(string) error { return storage.ErrUnavailable }
+	_, errs["batch without a quorum"] = g.Produce(t.Context(), &v1.ProduceRequest{Batches: [][]byte{nil}})
 	errs["long poll"] = g.guardRead(t.Context(), func(ctx context.Context) error {
 		degrade(storage.ErrUnavailable)
 		<-ctx.Done()
