@@ -16,7 +16,7 @@ import (
 // pureImports are all that a state machine may import: nothing that knows a clock, a disk, a network, a process or chance.
 var pureImports = map[string]bool{
 	"bufio": true, "bytes": true, "cmp": true, "encoding/base64": true, "encoding/binary": true, "encoding/hex": true, "errors": true, "fmt": true, "hash": true, "hash/crc32": true, "io": true,
-	"maps": true, "math": true, "math/bits": true, "slices": true, "sort": true, "strconv": true, "strings": true, "unicode/utf8": true, "unique": true,
+	"iter": true, "maps": true, "math": true, "math/bits": true, "slices": true, "sort": true, "strconv": true, "strings": true, "unicode/utf8": true, "unique": true,
 	"time":                         true, // for durations: see pureTime
 	"github.com/cespare/xxhash/v2": true, "github.com/google/btree": true, "google.golang.org/protobuf/proto": true,
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1":        true,

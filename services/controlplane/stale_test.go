@@ -17,7 +17,7 @@ func TestNameIsReusedOnlyAfterFencing(t *testing.T) {
 	inv.Covers(t, "INV-P11")
 	n := newNode(t)
 	var fenced []storage.TopicUID
-	fenceErr := error(storage.ErrUnavailable)
+	fenceErr := storage.ErrUnavailable
 	n.deps.FenceTopic = func(_ context.Context, topic *metadata.Topic) error {
 		fenced = append(fenced, topic.UID)
 		return fenceErr

@@ -52,12 +52,12 @@ func active(id storage.RangeID, slice storage.Slice, segs ...manifest.Segment) m
 }
 
 func input(m *manifest.Topic, more ...Object) Input {
-	return Input{Manifest: m, Bucket: bucket, Timeline: 77, UID: m.UID, Name: m.Name, More: more,
+	return Input{Manifest: m, Timeline: 77, UID: m.UID, Name: m.Name, More: more,
 		Have: func(storage.RangeID, *manifest.Segment) string { return bucket }}
 }
 
 func uploaded(seq uint32, base storage.Offset, attempt uint32) Object {
-	return Object{Name: tiering.Name{Segment: storage.SegmentID{Range: rangeID(0, 0), Seq: seq}, Base: base, Attempt: attempt}, Size: 1100, End: storage.EndAfter(base, 10),
+	return Object{Name: tiering.Name{Segment: storage.SegmentID{Range: rangeID(0, 0), Seq: seq}, Base: base, Attempt: attempt}, Bucket: bucket, Size: 1100, End: storage.EndAfter(base, 10),
 		Bytes: 1000, Digest: storage.Digest(seq) + 7, Sealed: 55}
 }
 
