@@ -35,6 +35,8 @@ const (
 	forgetAfter = 12
 	// askTimeout bounds the question whether a broker is back.
 	askTimeout = 5 * time.Second
+	// pingTimeout bounds the check of a broker before a read fails over to it.
+	pingTimeout = 2 * time.Second
 )
 
 // server is one broker as the client knows it.
@@ -74,6 +76,30 @@ func (b *brokers) pick(n uint32) *server {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.pickLocked(n)
+}
+
+// pickAfter gives the broker for the retry of a read. A range is often blocked
+// because another broker is paused, and a long poll there would cost its whole
+// timeout. So the next broker must first respond to a ping.
+func (b *brokers) pickAfter(ctx context.Context, failed *server) *server {
+	s := b.pick(0)
+	if s == failed {
+		return s
+	}
+	err := s.ping(ctx, pingTimeout)
+	if ctx.Err() != nil || !errors.Is(err, context.DeadlineExceeded) {
+		return s
+	}
+	b.silent(s, AsError("ping", err))
+	return b.pick(0)
+}
+
+// ping makes a call that a broker refuses without any I/O.
+func (s *server) ping(ctx context.Context, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	_, err := s.produce.GetRoutes(ctx, &malachiv1.GetRoutesRequest{})
+	return err
 }
 
 func (b *brokers) pickLocked(n uint32) *server {
@@ -215,7 +241,7 @@ func (b *brokers) askLocked(s *server) {
 	b.run(func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, askTimeout)
 		defer cancel()
-		_, err := s.produce.GetRoutes(ctx, &malachiv1.GetRoutesRequest{})
+		err := s.ping(ctx, askTimeout)
 		ce, ok := errors.AsType[*connect.Error](err)
 		back := err == nil || ok && ce.IsRemote() && ce.Code() != connect.CodeUnavailable // it says that this is no topic
 		if wrong, ok := errors.AsType[*wrongClusterError](err); ok && b.mayBeRestored(s) {

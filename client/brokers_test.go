@@ -189,6 +189,31 @@ func TestRefusingBrokerIsLeft(t *testing.T) {
 	}
 }
 
+// A fetch that went to the paused broker would wait for an hour.
+func TestReadDoesNotFailOverToAPausedBroker(t *testing.T) {
+	inv.Covers(t, "INV-C14")
+	paused, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer paused.Close()
+	f := newFake(0)
+	f.servers = []string{"http://" + paused.Addr().String()}
+	f.fetchErr = func(n int) error {
+		if n < 2 {
+			return detailed(connect.CodeUnavailable, malachiv1.Reason_RANGE_BLOCKED)
+		}
+		return nil
+	}
+	c := open(t, f.serve(t), func(cfg *Config) { cfg.RequestTimeout, cfg.DeliveryTimeout = time.Hour, time.Hour })
+	if err := c.Produce(t.Context(), "t", Record{Key: []byte("k")}); err != nil {
+		t.Fatal(err)
+	}
+	if got := readAll(t, c); len(got) != 1 {
+		t.Errorf("read: %v", got)
+	}
+}
+
 // TestHungBrokerIsLeftByAdmin: a broker that takes connections and never answers costs an administrative call its time once, and not each of them.
 func TestHungBrokerIsLeftByAdmin(t *testing.T) {
 	inv.Covers(t, "INV-C14")

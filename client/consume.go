@@ -326,7 +326,7 @@ func (c *Client) retryFrom(ctx context.Context, first *server, op string, limit 
 			return e
 		}
 		c.brokers.failed(s, e)
-		s = c.brokers.pick(0) // before the backoff, which may outlast the failed broker's penalty
+		s = c.brokers.pickAfter(ctx, s) // before the backoff, which may outlast the failed broker's penalty
 		if !pause.wait(ctx, e.RetryDelay, deadline) {
 			if ctx.Err() != nil {
 				return context.Cause(ctx)
