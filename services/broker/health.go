@@ -29,7 +29,8 @@ func (b *Broker) newMonitor() *monitor {
 	interval := max(b.cfg.ElectionTimeout, time.Second) * 3 / 4
 	m.Monitor = health.NewMonitor(health.Config{Self: b.self, Interval: interval}, health.Deps{
 		Logger:    b.log,
-		Peers:     b.listLivePeers,
+		Peers:     b.listPeers,
+		Absent:    b.isAbsent,
 		Probe:     b.probeHealth,
 		ReadOnly:  b.isReadOnly,
 		DiskDelay: func() time.Duration { return max(m.data.Delay(), m.raft.Delay()) },
@@ -47,15 +48,22 @@ func (b *Broker) monitorHealth(ctx context.Context) {
 	b.health.Run(ctx)
 }
 
-// listLivePeers returns the other registered brokers that are not absent.
-func (b *Broker) listLivePeers() (peers []storage.BrokerID) {
+// listPeers returns the other registered brokers.
+func (b *Broker) listPeers() (peers []storage.BrokerID) {
 	for _, r := range b.cp.State().Brokers {
-		if r.ID != b.self && r.Boot > 0 && b.absent(r.ID) == 0 {
+		if r.ID != b.self && r.Boot > 0 {
 			peers = append(peers, r.ID)
 		}
 	}
 	return peers
 }
+
+// listLivePeers returns the peers that are not absent.
+func (b *Broker) listLivePeers() []storage.BrokerID {
+	return slices.DeleteFunc(b.listPeers(), b.isAbsent)
+}
+
+func (b *Broker) isAbsent(id storage.BrokerID) bool { return b.absent(id) > 0 }
 
 // isReadOnly goes by gossip, which finds its way around a cut link.
 func (b *Broker) isReadOnly(id storage.BrokerID) bool {
@@ -66,7 +74,7 @@ func (b *Broker) isReadOnly(id storage.BrokerID) bool {
 
 // isImpaired reports whether a call to a broker is likely to fail.
 func (b *Broker) isImpaired(id storage.BrokerID) bool {
-	return b.absent(id) > 0 || b.health.Impaired(id)
+	return b.isAbsent(id) || b.health.Impaired(id)
 }
 
 func (b *Broker) probeHealth(ctx context.Context, id storage.BrokerID) (health.Report, error) {

@@ -24,8 +24,11 @@ type Config struct {
 // Deps are a Monitor's collaborators. All are required; only Probe may block.
 type Deps struct {
 	Logger *slog.Logger
-	// Peers returns the other brokers that are not absent. Only Run calls it.
+	// Peers returns the other brokers of the cluster. Only Run calls it.
 	Peers func() []storage.BrokerID
+	// Absent reports whether a broker counts as down. It gets no verdict, but is
+	// still probed and reported: it may only look down from here.
+	Absent func(storage.BrokerID) bool
 	// Probe returns the result of Monitor.Report on another broker.
 	Probe func(context.Context, storage.BrokerID) (Report, error)
 	// DiskDelay returns how long the oldest pending test write has taken.
@@ -119,7 +122,9 @@ func (m *Monitor) collectReports(ctx context.Context, peers []storage.BrokerID) 
 	reports := map[storage.BrokerID]Report{}
 	var unreachable []storage.BrokerID
 	for i, id := range peers {
-		reports[id] = answers[i]
+		if !m.deps.Absent(id) {
+			reports[id] = answers[i]
+		}
 		if errs[i] != nil {
 			unreachable = append(unreachable, id)
 		}

@@ -25,6 +25,7 @@ type fault struct {
 	full    storage.BrokerID
 	dropped []link // calls time out
 	refused []link // calls fail at once
+	absent  []link // the caller counts the callee as down
 }
 
 // startMonitors runs brokers 1 to 3 with staggered rounds, in virtual time.
@@ -34,6 +35,7 @@ func startMonitors(t *testing.T, current *atomic.Pointer[fault]) map[storage.Bro
 		monitors[self] = NewMonitor(Config{Self: self, Interval: time.Second}, Deps{
 			Logger: slog.New(slog.DiscardHandler),
 			Peers:  func() ids { return ids{self%3 + 1, (self+1)%3 + 1} },
+			Absent: func(id storage.BrokerID) bool { return slices.Contains(current.Load().absent, link{self, id}) },
 			Probe: func(ctx context.Context, to storage.BrokerID) (Report, error) {
 				switch f := current.Load(); {
 				case slices.Contains(f.dropped, link{self, to}):
@@ -110,4 +112,24 @@ func TestBrokersAgreeOnWhoIsDegraded(t *testing.T) {
 			}
 		})
 	}
+}
+
+// A broker that cannot call out soon counts its peers as down. They still reach
+// it, and must keep it degraded.
+func TestBrokerThatSeesNobodyStaysDegraded(t *testing.T) {
+	inv.Covers(t, "INV-R17")
+	synctest.Test(t, func(t *testing.T) {
+		outgoing := []link{{1, 2}, {1, 3}}
+		var current atomic.Pointer[fault]
+		current.Store(&fault{dropped: outgoing, absent: outgoing})
+		monitors := startMonitors(t, &current)
+		<-time.After(time.Minute)
+		for at, m := range monitors {
+			for id := range monitors {
+				if reason := m.Reason(id); (reason != "") != (id == 1 && at != 1) {
+					t.Errorf("broker %d says %q of %d", at, reason, id)
+				}
+			}
+		}
+	})
 }
