@@ -38,7 +38,7 @@ type target struct {
 
 var (
 	fullDisk     = fault{name: "full-disk", inject: (*chaos).fillDisk}
-	cutLink      = fault{name: "cut-link", inject: (*chaos).cutLink, halfWorking: true}
+	cutLink      = fault{name: "cut-link", inject: cutPorts(allPorts), halfWorking: true}
 	bucketOutage = fault{name: "bucket-outage", inject: (*chaos).stopBucket, noBroker: true}
 
 	faults = []fault{
@@ -49,6 +49,7 @@ var (
 		{name: "no-calls-out", inject: partition(allPorts, ""), halfWorking: true},
 		{name: "no-calls-in", inject: partition("", allPorts), halfWorking: true},
 		{name: "no-rpc-out", inject: partition(rpcPort, ""), halfWorking: true},
+		{name: "cut-raft-link", inject: cutPorts(raftPort), halfWorking: true},
 		{name: "rolling-restart", inject: (*chaos).restartBrokers, allBrokers: true},
 		fullDisk,
 		cutLink,
@@ -123,8 +124,11 @@ func (x *chaos) fillDisk(at target) func() {
 	return free
 }
 
-func (x *chaos) cutLink(at target) func() {
-	return x.dropPackets(route{at.victim, at.peer, allPorts}, route{at.peer, at.victim, allPorts})
+// cutPorts drops the calls between the victim and its peer, in both directions.
+func cutPorts(ports string) func(*chaos, target) func() {
+	return func(x *chaos, at target) func() {
+		return x.dropPackets(route{at.victim, at.peer, ports}, route{at.peer, at.victim, ports})
+	}
 }
 
 // partition drops the victim's calls to the other brokers' ports out, and their

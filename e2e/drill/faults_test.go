@@ -96,6 +96,7 @@ func (w *network) address(node int) string   { return fmt.Sprintf("%s.%d", subne
 const (
 	allPorts = "4040-4044"
 	rpcPort  = "4042"
+	raftPort = "4043"
 )
 
 // sinkTable routes to a neighbor that does not exist. Packets vanish without an

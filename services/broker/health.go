@@ -2,6 +2,8 @@ package broker
 
 import (
 	"context"
+	"errors"
+	"net"
 	"path/filepath"
 	"slices"
 	"sync"
@@ -83,14 +85,34 @@ func (b *Broker) probeHealth(ctx context.Context, id storage.BrokerID) (health.R
 		return health.Report{}, err
 	}
 	res, err := intrav1connect.NewHealthServiceClient(c).Probe(ctx, &intrav1.ProbeRequest{})
-	if err != nil && connect.CodeOf(err) != connect.CodeUnimplemented { // an older version is reachable too
+	if connect.CodeOf(err) == connect.CodeUnimplemented { // it is starting, or an older version
+		return health.Report{}, nil
+	}
+	if err != nil {
 		return health.Report{}, err
 	}
 	report := health.Report{DiskStalled: res.GetDiskStalled()}
 	for _, peer := range res.GetUnreachable() {
 		report.Unreachable = append(report.Unreachable, storage.BrokerID(peer))
 	}
-	return report, nil
+	// A broker opens replicas only while it can reach their metadata leader.
+	if address, known := b.members.RaftAddress(id); known {
+		err = probePort(ctx, address)
+	}
+	return report, err
+}
+
+// probePort fails if address accepts no TCP connection. It ignores a DNS
+// failure, which does not affect the connections that are already open.
+func probePort(ctx context.Context, address string) error {
+	conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", address)
+	if _, unresolved := errors.AsType[*net.DNSError](err); unresolved {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	return conn.Close()
 }
 
 // Probe answers another broker's probe.
