@@ -58,7 +58,7 @@ var lists = []list{
 	{
 		name: "malachi_brokers", about: "Brokers of the cluster.", field: "brokers", of: &v1.Broker{},
 		fields: map[string]string{
-			"id": "Its id.", "boot": "How often it has started.", "state": "`serving`, `storage_failed` or `disk_full`; empty if it does not answer.", "disk_free_bytes": "Free space where its data is.",
+			"id": "Its id.", "boot": "How often it has started.", "state": "`serving`, `degraded`, `storage_failed`, `disk_full` or `disk_hung`; empty if it does not answer.", "disk_free_bytes": "Free space where its data is.",
 			"disk_total_bytes": "All space there.", "administrative_state": "What was asked of it: `active`, `draining` or `decommissioning`.", "alive": "Whether the answering broker sees it.",
 			"absent": "For how long it has been gone.", "addresses": "`api`, `ops`, `rpc`, `raft` and `gossip`, as host:port.", "attributes": "Attributes such as `zone`.",
 			"version": "Its version.", "level": "The highest level that it understands.", "waits": "What a drain or decommission still waits for.",

@@ -1721,7 +1721,8 @@ type Broker struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	Boot  uint64                 `protobuf:"varint,2,opt,name=boot,proto3" json:"boot,omitempty"`
-	// "serving", "storage_failed", "disk_full", as the broker itself says; empty, with the sizes 0, if it does not answer.
+	// "serving", "degraded", "storage_failed", "disk_full", "disk_hung", as the broker itself says;
+	// empty, with the sizes 0, if it does not answer.
 	State          string `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`
 	DiskFreeBytes  uint64 `protobuf:"varint,4,opt,name=disk_free_bytes,json=diskFreeBytes,proto3" json:"disk_free_bytes,omitempty"`
 	DiskTotalBytes uint64 `protobuf:"varint,5,opt,name=disk_total_bytes,json=diskTotalBytes,proto3" json:"disk_total_bytes,omitempty"`

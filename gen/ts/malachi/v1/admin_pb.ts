@@ -907,7 +907,8 @@ export type Broker = Message<"malachi.v1.Broker"> & {
   boot: bigint;
 
   /**
-   * "serving", "storage_failed", "disk_full", as the broker itself says; empty, with the sizes 0, if it does not answer.
+   * "serving", "degraded", "storage_failed", "disk_full", "disk_hung", as the broker itself says;
+   * empty, with the sizes 0, if it does not answer.
    *
    * @generated from field: string state = 3;
    */
