@@ -225,6 +225,9 @@ func (s *Service) Reclaim(ctx context.Context, url string) error {
 	if err != nil {
 		return err
 	}
+	if err := s.Manifests.CheckMerged(ctx, b); err != nil {
+		return err
+	}
 	// Also if this broker has not given it up: another one may have.
 	err = b.Reclaim(ctx)
 	if err != nil && !errors.Is(err, claim.ErrTaken) {

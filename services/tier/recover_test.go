@@ -2,6 +2,7 @@ package tier
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -108,7 +109,8 @@ func (w *world) runHistory(rng *rand.Rand) (states []*metadata.View, flushed []*
 // recoverFrom merges the bucket into an old state, which then becomes the world's.
 func (w *world) recoverFrom(old controlplane.Metadata, on restore.Survivor, bucketErr error) *restore.Merged {
 	open := func(context.Context, string) (objectstore.Bucket, error) { return w.store, bucketErr }
-	on.Self, on.Timeline, on.Nonce, on.Now = brokerA, 0x77, metadata.Nonce{0x77}, storage.Time(time.Now().UnixNano())
+	on.Timeline = cmp.Or(on.Timeline, 0x77)
+	on.Self, on.Nonce, on.Now = brokerA, metadata.Nonce{0x77}, storage.Time(time.Now().UnixNano())
 	merged, err := restore.SurveyBuckets(w.t.Context(), old, "mem:/", open).Merge(on)
 	if err != nil {
 		w.t.Fatal(err)

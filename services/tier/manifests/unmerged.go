@@ -1,0 +1,69 @@
+package manifests
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/tier/buckets"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/manifest"
+)
+
+// CheckMerged returns storage.ErrConflict if a bucket's manifests name records
+// that a cluster recovery left out. New manifests would hide them from a restore.
+// Versions cannot show this, because ordinary changes overtake the bucket's.
+func (s *Service) CheckMerged(ctx context.Context, b *buckets.Bucket) error {
+	uids, _, err := manifest.Topics(ctx, b, s.buckets.Cluster)
+	if err != nil {
+		return buckets.Error(err)
+	}
+	for _, uid := range uids {
+		t := s.topics.Active(uid)
+		if t == nil || !slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool { return r.Restored }) {
+			continue
+		}
+		m, _, err := manifest.NewestReadable(ctx, b, s.buckets.Cluster, uid)
+		if errors.Is(err, storage.ErrCorrupt) {
+			continue // no restore can use it either
+		}
+		if err != nil {
+			return buckets.Error(err)
+		}
+		t, err = s.deps.ControlPlane.Topic(ctx, t.Name)
+		if err != nil && !errors.Is(err, storage.ErrTopicNotFound) {
+			return err
+		}
+		if err == nil && t.UID == uid && lacksObjects(t, m) {
+			return fmt.Errorf("%s holds records of topic %s that this cluster lacks: read them with "+
+				"malachi restore --as, and give this cluster another bucket or prefix: %w",
+				b.URL, t.Name, storage.ErrConflict)
+		}
+	}
+	return nil
+}
+
+// lacksObjects reports whether m names an object that t does not know, or that
+// extends into a tail that t has recorded as lost.
+func lacksObjects(t *metadata.Topic, m *manifest.Topic) bool {
+	for _, saved := range m.Ranges {
+		r := t.Range(saved.ID)
+		for _, s := range saved.Segments {
+			if s.Object == nil {
+				continue
+			}
+			if r == nil || s.Seq >= r.NextSegment {
+				return true
+			}
+			end, _, _ := s.Remaining()
+			if seg := r.Segment(s.Seq); seg != nil && seg.Loss() != nil && !seg.LossKnown() {
+				if kept, _, _ := seg.Remaining(); kept < end {
+					return true
+				}
+			}
+		}
+	}
+	return false
+}
