@@ -306,3 +306,11 @@ func BenchmarkJoinBesideSlowMember(b *testing.B) {
 		}
 	}
 }
+
+func TestEachIterationHasItsOwnEnd(t *testing.T) {
+	_, c := startOrders(t, 1, 3)
+	m := newMember(t, c, "bills", client.GroupConfig{ExitAtEnd: true})
+	expectValues(t, m, 2, "0 1")
+	write(t, c, 1, 3, 5)
+	expectValues(t, m, 0, "1 2 3 4")
+}

@@ -64,6 +64,9 @@ func (l *groupLoop) run(ctx context.Context) {
 
 // prepareReading resolves the start and the end of the iteration.
 func (l *groupLoop) prepareReading(ctx context.Context) error {
+	if l.cfg.Until == (Start{}) { // an iteration that was left early still has its end
+		l.reader.end = ""
+	}
 	if err := l.reader.findEnd(ctx); err != nil {
 		return err
 	}
