@@ -10,6 +10,7 @@ package produce
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -105,10 +106,12 @@ func (s *Service) Produce(ctx context.Context, req *v1.ProduceRequest) (*v1.Prod
 		// The name came from the cache and may belong to a new topic by now. What
 		// went into the deleted one is gone, so the whole request is repeated.
 		deleted := t.UID
-		if t, err = s.deps.Topics.Topic(ctx, t.Name); err != nil {
+		switch t, err = s.deps.Topics.Topic(ctx, t.Name); {
+		case errors.Is(err, storage.ErrTopicNotFound):
 			return nil, err
-		}
-		if t.UID == deleted { // a broker of an older version reports a cache miss this way
+		case err != nil: // the deletion is unconfirmed, so other ranges may have stored records
+			return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
+		case t.UID == deleted: // a broker of an older version reports a cache miss this way
 			return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, metadata.ErrNotApplied)
 		}
 		req = proto.CloneOf(req) // the old primary may still be replicating these bytes

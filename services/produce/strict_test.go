@@ -118,3 +118,31 @@ func TestWriteFollowsARecreatedTopic(t *testing.T) {
 		}
 	})
 }
+
+// leaderlessTopics has a cache, and fails every linearizable read.
+type leaderlessTopics struct{ Topics }
+
+func (leaderlessTopics) Topic(context.Context, string) (*metadata.Topic, error) {
+	return nil, storage.ErrUnavailable
+}
+
+// An older broker reports a cache miss as a deleted topic. Unless the deletion is
+// confirmed, the records of other ranges may be stored.
+func TestUnconfirmedDeletionHasUnknownOutcome(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, 2)
+		w.append = func(a appending) error {
+			if a.seg.ID.Range == w.rangeAt(1) {
+				return storage.ErrTopicNotFound
+			}
+			a.done(nil)
+			return nil
+		}
+		s := w.service()
+		s.deps.Topics = leaderlessTopics{s.deps.Topics}
+		_, err := s.Produce(t.Context(), w.recordsRequest())
+		if !errors.Is(err, storage.ErrOutcomeUnknown) || !rpc.Retryable(err) {
+			t.Errorf("got %v, want a retryable error with an unknown outcome", err)
+		}
+	})
+}
