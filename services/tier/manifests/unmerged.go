@@ -37,8 +37,8 @@ func (s *Service) CheckMerged(ctx context.Context, b *buckets.Bucket) error {
 			return err
 		}
 		if err == nil && t.UID == uid && lacksObjects(t, m) {
-			return fmt.Errorf("%s holds records of topic %s that this cluster lacks: read them with "+
-				"malachi restore --as, and give this cluster another bucket or prefix: %w",
+			return fmt.Errorf("%s holds records of topic %s that this cluster lacks: give this cluster "+
+				"another bucket or prefix, then copy them with malachi restore --as: %w",
 				b.URL, t.Name, storage.ErrConflict)
 		}
 	}
