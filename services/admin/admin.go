@@ -25,11 +25,11 @@ type ControlPlane interface {
 	CreateTopic(context.Context, controlplane.NewTopic) (*metadata.Topic, error)
 	UpdateTopic(context.Context, controlplane.TopicUpdate) (*metadata.Topic, error)
 	DeleteTopic(context.Context, controlplane.TopicDelete) error
-	Topic(ctx context.Context, name string) (*metadata.Topic, error)
+	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	ListTopics(ctx context.Context, prefix, after string, limit int) ([]*metadata.Topic, bool, error)
 	Brokers(context.Context) ([]root.Broker, error)
-	// State is what was last applied here of what is cluster-wide. Not to be written to.
-	State() *root.State
+	// CachedState is what was last applied here of what is cluster-wide. Not to be written to.
+	CachedState() *root.State
 	Status() controlplane.Status
 	PauseTiering(ctx context.Context, paused bool) error
 }
@@ -141,7 +141,7 @@ func (s *Service) find(ctx context.Context, name string) (*metadata.Topic, error
 	if err := validName(name); err != nil {
 		return nil, err
 	}
-	t, err := s.deps.ControlPlane.Topic(ctx, name)
+	t, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 	if err != nil {
 		return nil, err
 	}
@@ -283,7 +283,7 @@ func (s *Service) ListSegments(ctx context.Context, req *v1.ListSegmentsRequest)
 		g := s.segmentOf(t, seg, committed)
 		g.WaitsFor = places[seg.ID].Why
 		if o := seg.Object; o != nil {
-			g.Object = &v1.StoredObject{Bucket: s.deps.ControlPlane.State().Place(o.Bucket).URL, Key: places[seg.ID].Key, Bytes: o.Bytes, Foreign: o.Origin != nil}
+			g.Object = &v1.StoredObject{Bucket: s.deps.ControlPlane.CachedState().Place(o.Bucket).URL, Key: places[seg.ID].Key, Bytes: o.Bytes, Foreign: o.Origin != nil}
 		}
 		out.Segments = append(out.Segments, g)
 	}
@@ -296,7 +296,7 @@ func (s *Service) segmentOf(t *metadata.Topic, seg *metadata.Segment, committed 
 		CreateTime: rpc.Timestamp(seg.CreateTime),
 	}
 	wanted := int(seg.ReplicationFactor)
-	if p, resolved := s.deps.ControlPlane.State().PolicyOf(t.Policy); resolved {
+	if p, resolved := s.deps.ControlPlane.CachedState().PolicyOf(t.Policy); resolved {
 		wanted = p.ReplicationFactor
 	}
 	out.Replicas, out.Incoming, out.CopiesWanted = ids(seg.Replicas), ids(seg.Incoming()), int32(wanted)

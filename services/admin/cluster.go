@@ -149,7 +149,7 @@ func (s *Service) GetClusterStatus(ctx context.Context, req *v1.GetClusterStatus
 	old := errors.Is(err, storage.ErrUnavailable) && !errors.Is(err, storage.ErrClosed) && ctx.Err() == nil
 	switch {
 	case old:
-		brokers = s.deps.ControlPlane.State().Brokers
+		brokers = s.deps.ControlPlane.CachedState().Brokers
 	case err != nil:
 		return nil, fmt.Errorf("cluster status: %w", err)
 	}

@@ -210,7 +210,7 @@ func policy(st *root.State, p root.NamedPolicy) *v1.Policy {
 
 // changed shows a policy that was just changed by a call to this broker, whose state holds the effect.
 func (s *Service) changed(name string) (*v1.Policy, error) {
-	st := s.deps.ControlPlane.State()
+	st := s.deps.ControlPlane.CachedState()
 	p, ok := st.NamedPolicy(name)
 	if !ok {
 		return nil, fmt.Errorf("policy %s was deleted since: %w", name, storage.ErrPolicyNotFound)

@@ -88,7 +88,7 @@ type world struct {
 	deleted string
 }
 
-func (w *world) State() *root.State { return nil }
+func (w *world) CachedState() *root.State { return nil }
 func (w *world) ReadState(context.Context) (*root.State, error) {
 	return &root.State{Policies: []root.NamedPolicy{{Name: "default"}, {Name: "p"}}}, nil
 }

@@ -280,7 +280,7 @@ func (b *Broker) compose(context.Context) error {
 
 // apiOf is the base URL of a broker's API, or nothing if it is not known.
 func (b *Broker) apiOf(id storage.BrokerID) string {
-	rec, ok := b.cp.State().Broker(id)
+	rec, ok := b.cp.CachedState().Broker(id)
 	if !ok || rec.Addresses["api"] == "" {
 		return ""
 	}
@@ -290,7 +290,7 @@ func (b *Broker) apiOf(id storage.BrokerID) string {
 // servers are the base URLs of all brokers' APIs. Those of brokers that seem to be away come last.
 func (b *Broker) servers() []string {
 	var there, away []string
-	for _, r := range b.cp.State().Brokers {
+	for _, r := range b.cp.CachedState().Brokers {
 		switch url := b.apiOf(r.ID); {
 		case url == "":
 		case b.isImpaired(r.ID):
@@ -304,7 +304,7 @@ func (b *Broker) servers() []string {
 
 // stillOpen reads the record of a segment behind everything that was decided before.
 func (b *Broker) stillOpen(ctx context.Context, topic string, id storage.SegmentID) (bool, error) {
-	t, err := b.cp.Topic(ctx, topic)
+	t, err := b.cp.ReadTopic(ctx, topic)
 	switch {
 	case errors.Is(err, storage.ErrTopicNotFound):
 		return false, nil

@@ -240,7 +240,7 @@ func (b *Broker) waits(r root.Broker) (out []string) {
 	}
 	open, closed, stuck, brokers := 0, 0, 0, b.brokers()
 	for _, v := range b.cp.Vnodes() {
-		topics := b.cp.Topics(v)
+		topics := b.cp.CachedTopics(v)
 		o, c := held(r.ID, topics)
 		open, closed, stuck = open+o, closed+c, stuck+homeless(r.ID, topics, brokers, b.copiesOf)
 	}
@@ -276,7 +276,7 @@ func (b *Broker) awayWith(id storage.BrokerID, brokers []placement.Broker) (out 
 				})
 			})
 		}
-		if slices.ContainsFunc(b.cp.Vnodes(), func(v uint32) bool { return slices.ContainsFunc(b.cp.Topics(v), both) }) {
+		if slices.ContainsFunc(b.cp.Vnodes(), func(v uint32) bool { return slices.ContainsFunc(b.cp.CachedTopics(v), both) }) {
 			out = append(out, o.ID.String())
 		}
 	}
@@ -306,7 +306,7 @@ func (b *Broker) votesOf(id storage.BrokerID) (out []string) {
 
 // copiesOf is how many copies the policy of a topic asks for; 0: it does not exist.
 func (b *Broker) copiesOf(t *metadata.Topic) int {
-	policy, resolved := b.cp.PolicyOf(t)
+	policy, resolved := b.cp.CachedPolicyOf(t)
 	if !resolved {
 		return 0
 	}
@@ -382,7 +382,7 @@ func (b *Broker) retire(ctx context.Context) error {
 			return nil
 		case <-tick.C:
 		}
-		st := b.cp.State()
+		st := b.cp.CachedState()
 		b.members.Forget(st.WasRemoved)
 		for _, r := range st.Brokers {
 			if r.State != root.BrokerDecommissioning || r.ID == b.self {

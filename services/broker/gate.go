@@ -37,7 +37,7 @@ func (b *Broker) checkQuorum(topic string) error {
 		return nil
 	}
 	live := 1 + len(b.listLivePeers())
-	if policy, resolved := b.cp.PolicyOf(t); resolved && live < policy.Quorum() {
+	if policy, resolved := b.cp.CachedPolicyOf(t); resolved && live < policy.Quorum() {
 		return fmt.Errorf("a write needs %d brokers, and this one sees only %d: %w",
 			policy.Quorum(), live, storage.ErrUnavailable)
 	}

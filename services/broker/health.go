@@ -52,7 +52,7 @@ func (b *Broker) monitorHealth(ctx context.Context) {
 
 // listPeers returns the other registered brokers.
 func (b *Broker) listPeers() (peers []storage.BrokerID) {
-	for _, r := range b.cp.State().Brokers {
+	for _, r := range b.cp.CachedState().Brokers {
 		if r.ID != b.self && r.Boot > 0 {
 			peers = append(peers, r.ID)
 		}

@@ -57,7 +57,7 @@ func (b *Broker) chooseVoters(group uint64, candidates []voters.Candidate, n int
 			keep = append(keep, c.ID)
 		}
 	}
-	set, err := placement.Choose(placement.KeyOfGroup(group), all, n, placement.Rules{SpreadBy: b.cp.Policy().SpreadBy, Keep: keep})
+	set, err := placement.Choose(placement.KeyOfGroup(group), all, n, placement.Rules{SpreadBy: b.cp.CachedPolicy().SpreadBy, Keep: keep})
 	if err != nil {
 		return keep
 	}
@@ -204,7 +204,7 @@ func (b *Broker) foundingPolicy(ctx context.Context) error {
 
 // onlyOne refuses a broker whose id answers at the address that is registered for it, if that is another one: its folder is a copy of one that is in use.
 func (b *Broker) onlyOne(ctx context.Context, n founding.Newcomer) error {
-	known, _ := b.cp.State().Broker(n.Broker)
+	known, _ := b.cp.CachedState().Broker(n.Broker)
 	at := known.Addresses["rpc"]
 	if at == "" || at == n.RPC {
 		return nil
@@ -234,7 +234,7 @@ func (a admitter) Admit(ctx context.Context, n founding.Newcomer) (founding.Admi
 		return founding.Admission{}, err
 	}
 	out := founding.Admission{Generation: admitted.Generation}
-	for _, r := range a.b.cp.State().Brokers {
+	for _, r := range a.b.cp.CachedState().Brokers {
 		if r.ID == n.Broker {
 			out.Boot, out.JournalGroup = r.Boot, r.JournalGroup
 		}

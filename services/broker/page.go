@@ -78,7 +78,7 @@ func (b *Broker) show(o *overview, prefix, after string) {
 	o.Written, o.Read = b.flow(storage.TopicUID{})
 	free, total := b.disk()
 	o.Disk = fmt.Sprintf("%s free of %s", humanize.IBytes(free), humanize.IBytes(total))
-	for _, m := range b.cp.State().Brokers {
+	for _, m := range b.cp.CachedState().Brokers {
 		e := pageBroker{ID: m.ID.String(), State: m.State.String()}
 		if b.absent(m.ID) > 0 {
 			e.State += ", away"
@@ -122,7 +122,7 @@ func (b *Broker) flow(topic storage.TopicUID) (written, read string) {
 // allTopics are the topics that this broker knows of, by name.
 func (b *Broker) allTopics() (out []*metadata.Topic) {
 	for _, v := range b.cp.Vnodes() {
-		out = append(out, b.cp.Topics(v)...)
+		out = append(out, b.cp.CachedTopics(v)...)
 	}
 	slices.SortFunc(out, func(a, b *metadata.Topic) int { return strings.Compare(a.Name, b.Name) })
 	return out

@@ -13,7 +13,7 @@ func (b *Broker) segmentMaxBytes(topic storage.TopicUID) int64 {
 	if !ok {
 		return 0
 	}
-	p, _ := b.cp.PolicyOf(t)
+	p, _ := b.cp.CachedPolicyOf(t)
 	return int64(p.SegmentMaxBytes)
 }
 

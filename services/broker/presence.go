@@ -21,7 +21,7 @@ func (b *Broker) watchOthers() *membership.Presence {
 	return membership.NewPresence(membership.PresenceDeps{
 		Self: b.self, Logger: b.log, Missed: b.members.Absent, Ask: b.probe,
 		Registered: func() (out []storage.BrokerID) {
-			st := b.cp.State()
+			st := b.cp.CachedState()
 			for _, r := range st.Brokers {
 				if r.Boot == 0 {
 					continue // admitted, and not there yet
@@ -103,7 +103,7 @@ func (b *Broker) brokers() []placement.Broker {
 		told[m.ID] = m.State
 	}
 	var out []placement.Broker
-	for _, r := range b.cp.State().Brokers {
+	for _, r := range b.cp.CachedState().Brokers {
 		if r.Boot == 0 {
 			continue // admitted, and not there yet
 		}

@@ -28,7 +28,7 @@ type clock struct {
 // newTier makes the service of the object tier. What it needs of others it asks for when it runs.
 func (b *Broker) newTier() *tier.Service {
 	return tier.New(tier.Config{
-		Self: b.self, Cluster: b.cp.State().Cluster, Bucket: b.cfg.Bucket, PassingAddress: strings.HasSuffix(b.cfg.RPC, ":0"), ProducerExpiry: b.cfg.ProducerExpiry, Grace: b.cfg.DeleteGrace,
+		Self: b.self, Cluster: b.cp.CachedState().Cluster, Bucket: b.cfg.Bucket, PassingAddress: strings.HasSuffix(b.cfg.RPC, ":0"), ProducerExpiry: b.cfg.ProducerExpiry, Grace: b.cfg.DeleteGrace,
 	}, tier.Deps{
 		ControlPlane: b.cp, Disk: copies{b.store, b}, Policy: b.tierPolicy, Clock: b.clockFault, Logger: b.log,
 		Examine: examineBucket, Observe: b.telemetry.Requested,
@@ -72,7 +72,7 @@ func examineBucket(ctx context.Context, b objectstore.Bucket) string {
 }
 
 func (b *Broker) tierPolicy(t *metadata.Topic) tiering.Policy {
-	p, _ := b.cp.PolicyOf(t) // that it cannot be told is in Tiers, too
+	p, _ := b.cp.CachedPolicyOf(t) // that it cannot be told is in Tiers, too
 	return tiersOf(p)
 }
 
@@ -111,7 +111,7 @@ func (b *Broker) clockFault() string {
 	at := b.clock
 	b.clockMu.Unlock()
 	_, jumped := at.jump(time.Now())
-	v := tiering.ClockView{Brokers: len(b.cp.State().Brokers), Jumped: jumped}
+	v := tiering.ClockView{Brokers: len(b.cp.CachedState().Brokers), Jumped: jumped}
 	for _, m := range b.members.Members() {
 		switch {
 		case m.Self || !m.SkewKnown:
@@ -132,7 +132,7 @@ func (b *Broker) settleClock(ctx context.Context) error {
 	b.clockMu.Unlock()
 	now := time.Now()
 	until, by := at.jump(now)
-	if len(b.cp.State().Brokers) != 1 || by == 0 {
+	if len(b.cp.CachedState().Brokers) != 1 || by == 0 {
 		return nil
 	}
 	if by > 0 {
@@ -168,7 +168,7 @@ func (b *Broker) warnSetBack(told *bool) {
 	b.clockMu.Lock()
 	by := -b.clock.stepped(time.Now())
 	b.clockMu.Unlock()
-	if by > tiering.MaxSkew && !*told && len(b.cp.State().Brokers) > 1 {
+	if by > tiering.MaxSkew && !*told && len(b.cp.CachedState().Brokers) > 1 {
 		b.log.Warn("the clock was set back: brokers that were unreachable once may stay so for as long; restart this broker", "by", by.Round(time.Second))
 	}
 	*told = by > tiering.MaxSkew

@@ -14,7 +14,7 @@ import (
 // the ones that do.
 
 // CachedTopic finds a topic by name in what this broker has applied, without a lock, an allocation or a message. False: not known
-// here, which does not mean that there is none; ask Topic.
+// here, which does not mean that there is none; ask ReadTopic.
 func (c *ControlPlane) CachedTopic(name string) (*metadata.Topic, bool) {
 	r := c.routes.Load().find(name)
 	if r == nil {
@@ -47,8 +47,8 @@ func (c *ControlPlane) CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic,
 	return nil, metadata.ErrNotApplied
 }
 
-// Topics are the active topics of one vnode in what this broker has applied, by name.
-func (c *ControlPlane) Topics(vnode uint32) []*metadata.Topic {
+// CachedTopics are the active topics of one vnode in what this broker has applied, by name.
+func (c *ControlPlane) CachedTopics(vnode uint32) []*metadata.Topic {
 	r := c.routes.Load().vnode(vnode)
 	if r == nil {
 		return nil
@@ -63,8 +63,8 @@ func (c *ControlPlane) Topics(vnode uint32) []*metadata.Topic {
 	return out
 }
 
-// Deleting are the topics of one vnode that wait for ForgetTopic, in what this broker has applied, by uid.
-func (c *ControlPlane) Deleting(vnode uint32) []*metadata.Topic {
+// CachedDeleting are the topics of one vnode that wait for ForgetTopic, in what this broker has applied, by uid.
+func (c *ControlPlane) CachedDeleting(vnode uint32) []*metadata.Topic {
 	r := c.routes.Load().vnode(vnode)
 	if r == nil {
 		return nil

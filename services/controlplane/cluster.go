@@ -14,18 +14,18 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// State is root's state as last applied here: brokers, policy, ring, level. It is immutable and shared: do not write to it.
-func (c *ControlPlane) State() *root.State { return c.root.state.Load() }
+// CachedState is root's state as last applied here: brokers, policy, ring, level. It is immutable and shared: do not write to it.
+func (c *ControlPlane) CachedState() *root.State { return c.root.state.Load() }
 
 // StateChanged returns a channel that has a token after each change of State, until done is called.
 func (c *ControlPlane) StateChanged() (changed <-chan struct{}, done func()) { return c.roots.Wait() }
 
-// Policy is the policy "default" as last applied here. Its Version is 0 before the cluster is known.
-func (c *ControlPlane) Policy() root.Policy { return c.root.state.Load().Policy }
+// CachedPolicy is the policy "default" as last applied here. Its Version is 0 before the cluster is known.
+func (c *ControlPlane) CachedPolicy() root.Policy { return c.root.state.Load().Policy }
 
-// PolicyOf is how a topic is kept, by the policy that it is bound to. Not resolved: there is none of that name. Then p has the sizes of "default" for
+// CachedPolicyOf is how a topic is kept, by the policy that it is bound to. Not resolved: there is none of that name. Then p has the sizes of "default" for
 // open segments, and nothing in it expires or moves anything.
-func (c *ControlPlane) PolicyOf(t *metadata.Topic) (p root.Policy, resolved bool) {
+func (c *ControlPlane) CachedPolicyOf(t *metadata.Topic) (p root.Policy, resolved bool) {
 	return c.root.state.Load().PolicyOf(t.Policy)
 }
 

@@ -387,11 +387,11 @@ func TestGrowth(t *testing.T) {
 	cl.agree(topics)
 	make3("after")
 	for _, p := range cl.nodes {
-		if b, ok := p.cp.State().Broker(p.id); !ok || !b.Ready() || b.Attributes["zone"] != p.zone || b.Addresses["rpc"] == "" {
+		if b, ok := p.cp.CachedState().Broker(p.id); !ok || !b.Ready() || b.Attributes["zone"] != p.zone || b.Addresses["rpc"] == "" {
 			t.Fatalf("broker %s as recorded: %+v", p.id, b)
 		}
 	}
-	if pol := first.cp.Policy(); pol.ReplicationFactor != 3 || pol.Quorum() != 2 {
+	if pol := first.cp.CachedPolicy(); pol.ReplicationFactor != 3 || pol.Quorum() != 2 {
 		t.Fatalf("policy %+v", pol)
 	}
 }
@@ -424,7 +424,7 @@ func TestKilledLeader(t *testing.T) {
 		asks, reads := cl.nodes[(i+1)%3], cl.nodes[(i+2)%3]
 		topics[name] = asks.create(name).UID
 		t.Logf("a command after the kill: %v", time.Since(begin))
-		if _, err := reads.cp.Topic(t.Context(), name); err != nil {
+		if _, err := reads.cp.ReadTopic(t.Context(), name); err != nil {
 			t.Fatal(err)
 		}
 		t.Logf("and a read: %v", time.Since(begin))
@@ -440,7 +440,7 @@ func TestKilledLeader(t *testing.T) {
 	cl.nodes[0].cp.cfg.CommandTimeout = time.Second
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
-	if _, err := cl.nodes[0].cp.Topic(ctx, "topic-0"); !errors.Is(err, storage.ErrUnavailable) {
+	if _, err := cl.nodes[0].cp.ReadTopic(ctx, "topic-0"); !errors.Is(err, storage.ErrUnavailable) {
 		t.Fatalf("a read without a quorum: %v", err)
 	}
 	if _, ok := cl.nodes[0].cp.CachedTopic("topic-0"); !ok {
@@ -458,7 +458,7 @@ func TestLeadershipIsSpread(t *testing.T) {
 		cl.start(p)
 	}
 	cl.settledGroups(17, 3, 0)
-	st := cl.nodes[0].cp.State()
+	st := cl.nodes[0].cp.CachedState()
 	last := ""
 	spread := func() bool {
 		leaders := map[storage.BrokerID]bool{}
@@ -812,7 +812,7 @@ func TestPolicyAndLevel(t *testing.T) {
 	defer done()
 	one, least := 1, 7
 	p, err := c.UpdatePolicy(ctx, PolicyUpdate{Settings: root.Settings{ReplicationFactor: &one}})
-	if err != nil || p.ReplicationFactor != 1 || p.Version != 2 || c.Policy().Version != 2 {
+	if err != nil || p.ReplicationFactor != 1 || p.Version != 2 || c.CachedPolicy().Version != 2 {
 		t.Fatalf("%+v, %v", p, err)
 	}
 	<-changed
@@ -839,7 +839,7 @@ func TestPolicyAndLevel(t *testing.T) {
 	if brokers, err := c.Brokers(ctx); err != nil || len(brokers) != 3 {
 		t.Fatalf("%v, %v", brokers, err)
 	}
-	if v := c.Policy().Version; v != 5 {
+	if v := c.CachedPolicy().Version; v != 5 {
 		t.Fatalf("three changes made version %d of 2", v)
 	}
 	namedPolicies(t, cl)
@@ -873,7 +873,7 @@ func namedPolicies(t *testing.T, cl *cluster) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if p, ok := b.PolicyOf(topic); !ok || p.ReplicationFactor != 2 {
+	if p, ok := b.CachedPolicyOf(topic); !ok || p.ReplicationFactor != 2 {
 		t.Fatalf("kept by %+v", p)
 	}
 	name := "default"
@@ -890,7 +890,7 @@ func namedPolicies(t *testing.T, cl *cluster) {
 	if err := b.DeletePolicy(ctx, "p", p.Version); err != nil {
 		t.Fatal(err)
 	}
-	if p, ok := b.PolicyOf(topic); ok || p.Tiers().Resolved {
+	if p, ok := b.CachedPolicyOf(topic); ok || p.Tiers().Resolved {
 		t.Fatalf("kept by %+v", p)
 	}
 }

@@ -41,8 +41,8 @@ func (c *ControlPlane) ChangeGroup(ctx context.Context, change metadata.GroupCha
 	return r.view.Load().Group(metadata.GroupID{Topic: change.Topic, Name: change.Group}), nil // the replica that answered is this one
 }
 
-// Group reads a consumer group and its topic with a linearizable read. The group is nil if there is none. Errors as Topic.
-func (c *ControlPlane) Group(ctx context.Context, topic, name string) (*metadata.Topic, *group.Group, error) {
+// ReadGroup reads a consumer group and its topic with a linearizable read. The group is nil if there is none. Errors as ReadTopic.
+func (c *ControlPlane) ReadGroup(ctx context.Context, topic, name string) (*metadata.Topic, *group.Group, error) {
 	if err := c.CheckContact(topic); err != nil {
 		return nil, nil, err // so that members move to another broker without a timeout
 	}
@@ -70,8 +70,8 @@ type NamedGroup struct {
 	*group.Group
 }
 
-// GroupsOf lists up to limit groups of a topic by name, those after a name that have a prefix, with a linearizable read. Errors as Topic.
-func (c *ControlPlane) GroupsOf(ctx context.Context, topic, prefix, after string, limit int) (groups []NamedGroup, more bool, err error) {
+// ReadGroups lists up to limit groups of a topic by name, those after a name that have a prefix, with a linearizable read. Errors as ReadTopic.
+func (c *ControlPlane) ReadGroups(ctx context.Context, topic, prefix, after string, limit int) (groups []NamedGroup, more bool, err error) {
 	v, t, err := c.readTopic(ctx, topic)
 	if err != nil {
 		return nil, false, err
@@ -85,8 +85,8 @@ func (c *ControlPlane) GroupsOf(ctx context.Context, topic, prefix, after string
 	return groups, more, nil
 }
 
-// ConsumerGroups calls yield for each group of a vnode, as this broker has applied it, until it returns false.
-func (c *ControlPlane) ConsumerGroups(vnode uint32, yield func(NamedGroup) bool) {
+// CachedGroups calls yield for each group of a vnode, as this broker has applied it, until it returns false.
+func (c *ControlPlane) CachedGroups(vnode uint32, yield func(NamedGroup) bool) {
 	r := c.routes.Load().vnode(vnode)
 	if r == nil {
 		return

@@ -141,7 +141,7 @@ func TestTopicsSurviveARestart(t *testing.T) {
 	if err := c.DeleteTopic(ctx, TopicDelete{Name: "bills"}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Topic(ctx, "bills"); !errors.Is(err, storage.ErrTopicNotFound) {
+	if _, err := c.ReadTopic(ctx, "bills"); !errors.Is(err, storage.ErrTopicNotFound) {
 		t.Fatalf("a deleted topic: %v", err)
 	}
 	if _, err := c.CreateTopic(ctx, NewTopic{Name: "../x"}); !errors.Is(err, storage.ErrInvalid) {
@@ -154,14 +154,14 @@ func TestTopicsSurviveARestart(t *testing.T) {
 	if err := c.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Topic(ctx, "orders"); !errors.Is(err, storage.ErrClosed) {
+	if _, err := c.ReadTopic(ctx, "orders"); !errors.Is(err, storage.ErrClosed) {
 		t.Fatalf("after Close: %v", err)
 	}
 
 	begin = time.Now()
 	c = n.start()
 	t.Logf("restart: %v", time.Since(begin))
-	got, err := c.Topic(ctx, "orders")
+	got, err := c.ReadTopic(ctx, "orders")
 	if err != nil || got.UID != made.UID || got.MetaVersion != updated.MetaVersion || len(got.Owners()) != 4 {
 		t.Fatalf("after the restart: %+v, %v", got, err)
 	}
@@ -169,14 +169,14 @@ func TestTopicsSurviveARestart(t *testing.T) {
 	if !ok {
 		t.Fatal("no vnode for bills")
 	}
-	deleting := c.Deleting(vnode)
+	deleting := c.CachedDeleting(vnode)
 	if len(deleting) != 1 || deleting[0].Name != "bills" {
 		t.Fatalf("deleting %v", deleting)
 	}
 	if err := c.ForgetTopic(ctx, "bills", deleting[0].UID); err != nil {
 		t.Fatal(err)
 	}
-	if len(c.Deleting(vnode)) != 0 {
+	if len(c.CachedDeleting(vnode)) != 0 {
 		t.Fatal("a forgotten topic is still deleting")
 	}
 	brokers, err := c.Brokers(ctx)
@@ -208,7 +208,7 @@ func TestRecordedRingWins(t *testing.T) {
 		if got, ok := c.VnodeFor(name); !ok || got != vnode {
 			t.Fatalf("%s moved from vnode %d to %d", name, vnode, got)
 		}
-		if _, err := c.Topic(t.Context(), name); err != nil {
+		if _, err := c.ReadTopic(t.Context(), name); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -301,7 +301,7 @@ func TestLostReply(t *testing.T) {
 	if _, err := c.host.Propose(t.Context(), r.shard, cmd); err != nil {
 		t.Fatal(err)
 	}
-	if topic, err := c.Topic(t.Context(), "orders"); !errors.Is(err, storage.ErrTopicNotFound) {
+	if topic, err := c.ReadTopic(t.Context(), "orders"); !errors.Is(err, storage.ErrTopicNotFound) {
 		t.Fatalf("a late creation revived %+v, %v", topic, err)
 	}
 
@@ -357,7 +357,7 @@ func TestListIsWholeOrNothing(t *testing.T) {
 	if page, _, err := c.ListTopics(ctx, "", "", 100); !errors.Is(err, storage.ErrUnavailable) || page != nil {
 		t.Fatalf("with a vnode away: %d topics, %v", len(page), err)
 	}
-	if _, err := c.Topic(ctx, "t-00"); !errors.Is(err, storage.ErrUnavailable) {
+	if _, err := c.ReadTopic(ctx, "t-00"); !errors.Is(err, storage.ErrUnavailable) {
 		t.Fatalf("a topic of the vnode that is away: %v", err)
 	}
 	if _, err := c.CreateTopic(ctx, NewTopic{Name: "t-00"}); !errors.Is(err, storage.ErrUnavailable) {
@@ -646,7 +646,7 @@ func TestImportWithALongHistory(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, when := range []string{"at once", "after a restart"} {
-		got, err := c.Topic(t.Context(), "orders")
+		got, err := c.ReadTopic(t.Context(), "orders")
 		if err != nil || len(got.Ranges()) != len(ranges) || len(got.Owners()) != 1 || got.Owners()[0].ID != last.ID {
 			t.Fatalf("%s: %v", when, err)
 		}

@@ -31,7 +31,7 @@ func TestGroupsExpireOnlyByPolicy(t *testing.T) {
 		if err := c.ExpireGroups(t.Context()); err != nil {
 			t.Fatal(err)
 		}
-		if _, g, err := c.Group(t.Context(), "orders", "g"); err != nil || (g != nil) != kept {
+		if _, g, err := c.ReadGroup(t.Context(), "orders", "g"); err != nil || (g != nil) != kept {
 			t.Fatalf("hour %d: group %+v, %v", hour, g, err)
 		}
 	}

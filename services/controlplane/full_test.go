@@ -82,13 +82,13 @@ func TestFullDisk(t *testing.T) {
 	if err := write(met); err != nil {
 		t.Errorf("what is there can't be changed: %v", err)
 	}
-	if topic, err := c.Topic(t.Context(), "orders"); err != nil || topic.Labels["0"] != fmt.Sprint(met) {
+	if topic, err := c.ReadTopic(t.Context(), "orders"); err != nil || topic.Labels["0"] != fmt.Sprint(met) {
 		t.Errorf("what is there can't be read: %v", err)
 	}
 	_ = c.Close()
 	fill(t, filler+"2")
 	c = n.start()
-	if topic, err := c.Topic(t.Context(), "orders"); err != nil || topic.Labels["0"] != fmt.Sprint(met) {
+	if topic, err := c.ReadTopic(t.Context(), "orders"); err != nil || topic.Labels["0"] != fmt.Sprint(met) {
 		t.Errorf("after a start on the full disk: %v", err)
 	}
 	var err error

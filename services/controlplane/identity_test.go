@@ -67,7 +67,7 @@ func TestAnotherPortAndHostName(t *testing.T) {
 		err := r.c.Register(t.Context(), n.boot, 0, nil)
 		if err == nil {
 			var got *metadata.Topic
-			if got, err = r.c.Topic(t.Context(), "orders"); err == nil && got.UID != made.UID {
+			if got, err = r.c.ReadTopic(t.Context(), "orders"); err == nil && got.UID != made.UID {
 				err = fmt.Errorf("uid %s, was %s", got.UID, made.UID)
 			}
 		}
@@ -84,7 +84,7 @@ func TestAnotherPortAndHostName(t *testing.T) {
 		}
 	}
 	c = n.start() // and home again
-	if _, err := c.Topic(t.Context(), "orders"); err != nil {
+	if _, err := c.ReadTopic(t.Context(), "orders"); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -189,7 +189,7 @@ func TestOneOfAFolderAndItsCopyIsRegistered(t *testing.T) {
 			t.Errorf("step %d: %v, want %v", i+1, err, step.want)
 		}
 	}
-	if b, _ := c.State().Broker(0xb); b.Boot != 4 || b.Addresses["raft"] == "" {
+	if b, _ := c.CachedState().Broker(0xb); b.Boot != 4 || b.Addresses["raft"] == "" {
 		t.Errorf("registered is %+v", b)
 	}
 }
@@ -234,7 +234,7 @@ func TestNewerLevelIsRefusedUnchanged(t *testing.T) {
 
 	n.deps.Level = storage.CurrentLevel + 1
 	c = n.start()
-	if _, err := c.Topic(t.Context(), "orders"); err != nil {
+	if _, err := c.ReadTopic(t.Context(), "orders"); err != nil {
 		t.Fatal(err)
 	}
 	_ = c.Close()
@@ -282,7 +282,7 @@ func TestHigherLevelCommandStopsTheControlPlane(t *testing.T) {
 	if told != storage.CurrentLevel+1 {
 		t.Errorf("told of level %d", told)
 	}
-	if _, err := c.Topic(t.Context(), "orders"); !errors.Is(err, storage.ErrNewerFormat) {
+	if _, err := c.ReadTopic(t.Context(), "orders"); !errors.Is(err, storage.ErrNewerFormat) {
 		t.Fatalf("a stopped control plane answers: %v", err)
 	}
 	if _, err := c.CreateTopic(t.Context(), NewTopic{Name: "more"}); !errors.Is(err, storage.ErrNewerFormat) {
@@ -296,7 +296,7 @@ func TestHigherLevelCommandStopsTheControlPlane(t *testing.T) {
 	// A build that understands it finds the command in the log, where the older one left it.
 	n.deps.Level = storage.CurrentLevel + 1
 	c = n.start()
-	if topic, err := c.Topic(t.Context(), "later"); err != nil || topic.UID != (storage.TopicUID{9}) {
+	if topic, err := c.ReadTopic(t.Context(), "later"); err != nil || topic.UID != (storage.TopicUID{9}) {
 		t.Fatalf("the command was skipped: %+v, %v", topic, err)
 	}
 }
@@ -412,7 +412,7 @@ func TestLibrarysRecordCutOff(t *testing.T) {
 			t.Fatal(err)
 		}
 		c := n.start()
-		if _, err := c.Topic(t.Context(), "orders"); err != nil {
+		if _, err := c.ReadTopic(t.Context(), "orders"); err != nil {
 			t.Errorf("%d of %d bytes left: %v", left, len(whole), err)
 		}
 		_ = c.Close()

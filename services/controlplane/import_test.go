@@ -51,7 +51,7 @@ func TestGroupsOfAnImport(t *testing.T) {
 	if len(refused) != 1 || !errors.Is(refused[0], storage.ErrInvalid) {
 		t.Errorf("%d groups are refused, %v", len(refused), refused)
 	}
-	if groups, _, err := c.GroupsOf(t.Context(), "b", "", "", 5000); err != nil || len(groups) != 1999 || groups[9].Positions[0].Range.Topic != topic.UID {
+	if groups, _, err := c.ReadGroups(t.Context(), "b", "", "", 5000); err != nil || len(groups) != 1999 || groups[9].Positions[0].Range.Topic != topic.UID {
 		t.Errorf("%d groups, %v", len(groups), err)
 	}
 }

@@ -56,7 +56,7 @@ func (c *ControlPlane) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.P
 	if err != nil {
 		return root.Policy{}, fmt.Errorf("%s policy %.250q: %w", map[bool]string{true: "create", false: "update"}[u.Create], u.Name, err)
 	}
-	p, _ := c.State().PolicyOf(u.Name) // the replica that answered is this one, so its state holds the effect
+	p, _ := c.CachedState().PolicyOf(u.Name) // the replica that answered is this one, so its state holds the effect
 	return p, nil
 }
 
@@ -117,7 +117,7 @@ func (c *ControlPlane) changePolicies(ctx context.Context, name string, expect u
 		if err != nil {
 			return err
 		}
-		if res.Outcome == root.OutcomeConflict && ctx.Err() == nil && c.State().PolicyVersion != st.PolicyVersion {
+		if res.Outcome == root.OutcomeConflict && ctx.Err() == nil && c.CachedState().PolicyVersion != st.PolicyVersion {
 			continue // some policy was changed in between
 		}
 		return rootError(res)

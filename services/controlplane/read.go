@@ -10,10 +10,10 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Topic finds a topic by name with a linearizable read, which sees every command
+// ReadTopic finds a topic by name with a linearizable read, which sees every command
 // that completed before the call. Errors: storage.ErrTopicNotFound,
 // storage.ErrStaleRoute, storage.ErrUnavailable.
-func (c *ControlPlane) Topic(ctx context.Context, name string) (*metadata.Topic, error) {
+func (c *ControlPlane) ReadTopic(ctx context.Context, name string) (*metadata.Topic, error) {
 	_, t, err := c.readTopic(ctx, name)
 	return t, err
 }

@@ -99,7 +99,7 @@ func TestRecover(t *testing.T) {
 	cl.settled(3, 0)
 	topics["three"] = cl.nodes[2].create("three").UID
 	cl.agree(topics)
-	if st := left.cp.State(); !st.WasGivenUp(dead[0].id) || !st.WasGivenUp(dead[1].id) || len(st.Brokers) != 3 {
+	if st := left.cp.CachedState(); !st.WasGivenUp(dead[0].id) || !st.WasGivenUp(dead[1].id) || len(st.Brokers) != 3 {
 		t.Fatalf("%+v", st.Brokers)
 	}
 }
@@ -170,7 +170,7 @@ func TestRecoverAtLevelOne(t *testing.T) {
 	}
 	cl.start(left)
 	cl.agree(topics)
-	if st := left.cp.State(); st.Level != root.LevelNumbers || len(st.Brokers) != 1 {
+	if st := left.cp.CachedState(); st.Level != root.LevelNumbers || len(st.Brokers) != 1 {
 		t.Fatalf("level %d, %+v", st.Level, st.Brokers)
 	}
 }

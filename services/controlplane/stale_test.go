@@ -4,7 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"reflect"
+	"regexp"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -31,7 +34,7 @@ func TestNameIsReusedOnlyAfterFencing(t *testing.T) {
 	if _, err := c.CreateTopic(t.Context(), NewTopic{Name: "orders"}); !errors.Is(err, storage.ErrUnavailable) {
 		t.Fatalf("create while the replicas do not respond: %v", err)
 	}
-	if _, err := c.Topic(t.Context(), "orders"); !errors.Is(err, storage.ErrTopicNotFound) {
+	if _, err := c.ReadTopic(t.Context(), "orders"); !errors.Is(err, storage.ErrTopicNotFound) {
 		t.Fatalf("the refused topic: %v", err)
 	}
 	fenceErr = nil
@@ -72,4 +75,16 @@ func TestLostContactIsReported(t *testing.T) {
 	within(t, time.Minute, func() bool { return c.CheckContact("t") != nil && !c.Status().Ready }, status)
 	cl.start(cl.nodes[1])
 	within(t, time.Minute, func() bool { return c.CheckContact("t") == nil && c.Status().Ready }, status)
+}
+
+// A call site must show whether it can get stale metadata.
+func TestLookupsAreNamedByFreshness(t *testing.T) {
+	metadataType := regexp.MustCompile(`metadata\.(Topic|View|Catalog)\b|root\.(State|Policy)\b|group\.Group\b|NamedGroup`)
+	for method := range reflect.TypeFor[*ControlPlane]().Methods() {
+		signature := method.Type.String()
+		local := metadataType.MatchString(signature) && !strings.Contains(signature, "context.Context")
+		if local != strings.HasPrefix(method.Name, "Cached") {
+			t.Errorf("%s: exactly the lookups without a context must be named Cached...", method.Name)
+		}
+	}
 }

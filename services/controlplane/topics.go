@@ -230,7 +230,7 @@ func (c *ControlPlane) updateTopic(ctx context.Context, u TopicUpdate) (*metadat
 	for {
 		// "Any version" is still a compare-and-set, on the version and life of the topic that is there now: a proposal that is applied
 		// late must not undo a newer change.
-		t, err := c.Topic(ctx, u.Name)
+		t, err := c.ReadTopic(ctx, u.Name)
 		if err != nil {
 			return nil, err
 		}

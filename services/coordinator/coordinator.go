@@ -80,8 +80,8 @@ type ControlPlane interface {
 	Topics
 	Commands
 	Watch() *watch.Watcher
-	PolicyOf(*metadata.Topic) (p root.Policy, resolved bool)
-	State() *root.State
+	CachedPolicyOf(*metadata.Topic) (p root.Policy, resolved bool)
+	CachedState() *root.State
 	ReadState(context.Context) (*root.State, error)
 }
 
@@ -90,10 +90,10 @@ type Topics interface {
 	CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool)
 	CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error)
 	Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error)
-	// Topic reads a topic behind everything that was decided before the call.
-	Topic(ctx context.Context, name string) (*metadata.Topic, error)
-	Topics(vnode uint32) []*metadata.Topic
-	Deleting(vnode uint32) []*metadata.Topic
+	// ReadTopic reads a topic behind everything that was decided before the call.
+	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
+	CachedTopics(vnode uint32) []*metadata.Topic
+	CachedDeleting(vnode uint32) []*metadata.Topic
 	Vnodes() []uint32
 	Leader(vnode uint32) bool
 	CoordinatorOf(storage.TopicUID) (storage.BrokerID, bool)
@@ -301,7 +301,7 @@ func (c *Coordinator) known() map[storage.BrokerID]placement.Broker {
 
 // bootOf is the registered boot of a broker; 0 if it is not registered.
 func (c *Coordinator) bootOf(b storage.BrokerID) storage.Boot {
-	rec, ok := c.deps.ControlPlane.State().Broker(b)
+	rec, ok := c.deps.ControlPlane.CachedState().Broker(b)
 	if !ok {
 		return 0
 	}
@@ -312,7 +312,7 @@ func (c *Coordinator) bootOf(b storage.BrokerID) storage.Boot {
 func (c *Coordinator) topics(led bool) iter.Seq[*metadata.Topic] {
 	return func(yield func(*metadata.Topic) bool) {
 		for _, v := range c.deps.ControlPlane.Vnodes() {
-			for _, t := range c.deps.ControlPlane.Topics(v) {
+			for _, t := range c.deps.ControlPlane.CachedTopics(v) {
 				if (!led || c.leads(t.UID)) && !yield(t) {
 					return
 				}

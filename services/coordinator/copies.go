@@ -159,7 +159,7 @@ func (c *Coordinator) copyStep(t *metadata.Topic, seg *metadata.Segment, brokers
 // copyPolicy is the policy by which copies of a sealed segment are made and dropped. Where the topic's does not exist, no copy is dropped for being too
 // many, and no more are made than were wanted when the segment was opened.
 func (c *Coordinator) copyPolicy(t *metadata.Topic, seg *metadata.Segment, stay int) root.Policy {
-	policy, resolved := c.deps.ControlPlane.PolicyOf(t)
+	policy, resolved := c.deps.ControlPlane.CachedPolicyOf(t)
 	if !resolved {
 		policy.ReplicationFactor = max(int(seg.ReplicationFactor), stay)
 	}
@@ -221,7 +221,7 @@ func spare(seg *metadata.Segment, brokers []placement.Broker) (n int) {
 // leaves reports whether a broker's copies are to be made elsewhere: it is being decommissioned, was removed, or has been away, or its storage has failed, for
 // long.
 func (c *Coordinator) leaves(b storage.BrokerID) bool {
-	st := c.deps.ControlPlane.State()
+	st := c.deps.ControlPlane.CachedState()
 	rec, _ := st.Broker(b) // a miss may be a broker that has just joined
 	return st.WasRemoved(b) || rec.State == root.BrokerDecommissioning || c.deps.Absent(b) > goneFor || c.history.failedFor(b, c.deps.Now()) > goneFor
 }

@@ -172,7 +172,7 @@ func (w *world) open(t *metadata.Topic, q int, set ...storage.BrokerID) *metadat
 	nonce, _ := w.NewNonce()
 	return w.must(&metadata.OpenSegment{
 		TopicName: t.Name, Topic: t.UID, Range: r.ID, Seq: r.NextSegment, Base: r.SealedEnd.Next(), Nonce: nonce, Replicas: set, Quorum: q,
-		ReplicationFactor: w.Policy().ReplicationFactor, PrimaryBoot: 1, Header: []byte("header"), Time: 2,
+		ReplicationFactor: w.CachedPolicy().ReplicationFactor, PrimaryBoot: 1, Header: []byte("header"), Time: 2,
 	}).Segment
 }
 
@@ -331,7 +331,7 @@ func (w *world) Await(ctx context.Context, uid storage.TopicUID, until func(*met
 	}
 }
 
-func (w *world) Topics(uint32) []*metadata.Topic {
+func (w *world) CachedTopics(uint32) []*metadata.Topic {
 	w.mu.Lock()
 	old := w.old
 	w.mu.Unlock()
@@ -341,7 +341,7 @@ func (w *world) Topics(uint32) []*metadata.Topic {
 	return slices.Collect(w.view().Topics)
 }
 
-func (w *world) Topic(_ context.Context, name string) (*metadata.Topic, error) {
+func (w *world) ReadTopic(_ context.Context, name string) (*metadata.Topic, error) {
 	w.mu.Lock()
 	err := w.noRead
 	w.mu.Unlock()
@@ -351,7 +351,7 @@ func (w *world) Topic(_ context.Context, name string) (*metadata.Topic, error) {
 	return nil, errors.Join(err, storage.ErrUnavailable)
 }
 
-func (w *world) Deleting(uint32) []*metadata.Topic {
+func (w *world) CachedDeleting(uint32) []*metadata.Topic {
 	return slices.Collect(w.view().Deleting)
 }
 
@@ -419,17 +419,17 @@ func (w *world) NewNonce() (n metadata.Nonce, _ error) {
 	return n, nil
 }
 
-func (w *world) Watch() *watch.Watcher { return w.plane.Watch() }
-func (w *world) Policy() root.Policy   { return w.State().Policy }
-func (w *world) PolicyOf(t *metadata.Topic) (root.Policy, bool) {
+func (w *world) Watch() *watch.Watcher     { return w.plane.Watch() }
+func (w *world) CachedPolicy() root.Policy { return w.CachedState().Policy }
+func (w *world) CachedPolicyOf(t *metadata.Topic) (root.Policy, bool) {
 	if t.Policy == "" {
-		return w.Policy(), true
+		return w.CachedPolicy(), true
 	}
-	return w.State().PolicyOf(t.Policy)
+	return w.CachedState().PolicyOf(t.Policy)
 }
 
-func (w *world) ReadState(context.Context) (*root.State, error) { return w.State(), nil }
-func (w *world) State() *root.State {
+func (w *world) ReadState(context.Context) (*root.State, error) { return w.CachedState(), nil }
+func (w *world) CachedState() *root.State {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.state

@@ -14,7 +14,7 @@ func (c *Coordinator) rates(topic storage.TopicUID) (r growth.Rates) {
 	if !ok {
 		return r
 	}
-	policy, _ := c.deps.ControlPlane.PolicyOf(t)
+	policy, _ := c.deps.ControlPlane.CachedPolicyOf(t)
 	if len(t.Owners()) < policy.MaxRanges {
 		r.Bytes, r.Records = policy.SplitBytesPerSecond, policy.SplitRecordsPerSecond
 	}
@@ -28,7 +28,7 @@ func (c *Coordinator) grow(id storage.RangeID) {
 		if !ok {
 			return
 		}
-		policy, _ := c.deps.ControlPlane.PolicyOf(t)
+		policy, _ := c.deps.ControlPlane.CachedPolicyOf(t)
 		into, err := c.replaceUpTo(ctx, policy.MaxRanges, []storage.RangeID{id})
 		if err != nil {
 			c.log.InfoContext(ctx, "a busy range was not split", "topic", t.Name, "range", id.String(), "error", err)

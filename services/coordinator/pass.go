@@ -173,7 +173,7 @@ func (p *passRun) rest() {
 // givenUp are the replicas of a segment whose disks an operator has given up with the recovery of the cluster, if the others are too few to close it without
 // a word about them.
 func (c *Coordinator) givenUp(seg *metadata.Segment) (gone []storage.BrokerID) {
-	st := c.deps.ControlPlane.State()
+	st := c.deps.ControlPlane.CachedState()
 	for _, b := range seg.Replicas {
 		if st.WasGivenUp(b) {
 			gone = append(gone, b)

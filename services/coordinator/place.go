@@ -32,7 +32,7 @@ func (c *Coordinator) policyOf(r *metadata.Range) (root.Policy, error) {
 	if err != nil {
 		return root.Policy{}, fmt.Errorf("topic %s: %w", r.ID.Topic, err)
 	}
-	policy, resolved := c.deps.ControlPlane.PolicyOf(t)
+	policy, resolved := c.deps.ControlPlane.CachedPolicyOf(t)
 	if resolved {
 		return policy, nil
 	}
@@ -45,7 +45,7 @@ func (c *Coordinator) policyOf(r *metadata.Range) (root.Policy, error) {
 
 // refreshCache brings the cached root state and topic up to date.
 func (c *Coordinator) refreshCache(ctx context.Context, t *metadata.Topic) error {
-	_, err := c.deps.ControlPlane.Topic(ctx, t.Name)
+	_, err := c.deps.ControlPlane.ReadTopic(ctx, t.Name)
 	if err == nil {
 		_, err = c.deps.ControlPlane.ReadState(ctx)
 	}

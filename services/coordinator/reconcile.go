@@ -49,10 +49,10 @@ func (c *Coordinator) reconcileAll() {
 		if !cp.Leader(v) {
 			continue
 		}
-		for _, t := range cp.Topics(v) {
+		for _, t := range cp.CachedTopics(v) {
 			c.reconcileTopic(t, brokers)
 		}
-		for _, t := range cp.Deleting(v) {
+		for _, t := range cp.CachedDeleting(v) {
 			c.reconcileTopic(t, brokers)
 		}
 	}
@@ -139,7 +139,7 @@ func (c *Coordinator) rollLoop(ctx context.Context) {
 			if !ok {
 				continue
 			}
-			policy, _ := c.deps.ControlPlane.PolicyOf(t)
+			policy, _ := c.deps.ControlPlane.CachedPolicyOf(t)
 			switch {
 			case l.Empty:
 			case policy.SegmentMaxBytes > 0 && l.Bytes >= int64(policy.SegmentMaxBytes):

@@ -60,7 +60,7 @@ func (c *Coordinator) remove(ctx context.Context, t *metadata.Topic) error {
 		}
 		for _, seg := range segs {
 			for _, b := range seg.Replicas {
-				if c.deps.ControlPlane.State().WasRemoved(b) {
+				if c.deps.ControlPlane.CachedState().WasRemoved(b) {
 					continue // removed for ever: its disk is never taken back
 				}
 				if failed[b] == nil {
@@ -148,7 +148,7 @@ func (c *Coordinator) fenceSegment(ctx context.Context, seg *metadata.Segment) e
 
 // fenceReplica reports whether a replica will never accept another append.
 func (c *Coordinator) fenceReplica(ctx context.Context, b storage.BrokerID, seg *metadata.Segment) bool {
-	if c.deps.ControlPlane.State().WasRemoved(b) {
+	if c.deps.ControlPlane.CachedState().WasRemoved(b) {
 		return true
 	}
 	replicas, err := c.way(b)

@@ -99,7 +99,7 @@ func (c *Coordinator) replace(ctx context.Context, most int, ids []storage.Range
 		if err != nil {
 			return nil, fmt.Errorf("topic %s: %w", ids[0].Topic, err)
 		}
-		t, err := c.deps.ControlPlane.Topic(ctx, known.Name)
+		t, err := c.deps.ControlPlane.ReadTopic(ctx, known.Name)
 		if err != nil {
 			return nil, err
 		}

@@ -166,7 +166,7 @@ func (c *Coordinator) prefix(ctx context.Context, b storage.BrokerID, id storage
 
 // gone reports whether an operator has given a broker up: decommissioning, or removed.
 func (c *Coordinator) gone(b storage.BrokerID) bool {
-	rec, known := c.deps.ControlPlane.State().Broker(b)
+	rec, known := c.deps.ControlPlane.CachedState().Broker(b)
 	return !known || rec.State == root.BrokerDecommissioning
 }
 

@@ -56,7 +56,7 @@ func (s *Service) readTopic(ctx context.Context, name string) (*metadata.Topic, 
 	if err := s.deps.Topics.CheckContact(name); err != nil {
 		return nil, err
 	}
-	return s.deps.Topics.Topic(ctx, name)
+	return s.deps.Topics.ReadTopic(ctx, name)
 }
 
 // rereadTopic is readTopic for the same topic, not for a later one with its name.

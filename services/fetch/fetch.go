@@ -49,7 +49,7 @@ type Topics interface {
 	CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic, error)
 	// CheckContact fails if this broker has lost contact with the metadata leader of a topic.
 	CheckContact(name string) error
-	Topic(ctx context.Context, name string) (*metadata.Topic, error)
+	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	// Changed returns a channel that has a token after each change of the topic's record, until done is called.
 	Changed(uid storage.TopicUID) (changed <-chan struct{}, done func())
 }

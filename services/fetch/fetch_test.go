@@ -68,7 +68,7 @@ func (f *fakes) CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error) {
 	return f.topic, nil
 }
 func (f *fakes) CheckContact(string) error { return nil }
-func (f *fakes) Topic(context.Context, string) (*metadata.Topic, error) {
+func (f *fakes) ReadTopic(context.Context, string) (*metadata.Topic, error) {
 	if f.topic == nil {
 		return nil, storage.ErrUnavailable
 	}

@@ -20,7 +20,7 @@ type cutOff struct {
 }
 
 func (c cutOff) CheckContact(string) error { return c.contact }
-func (cutOff) Topic(context.Context, string) (*metadata.Topic, error) {
+func (cutOff) ReadTopic(context.Context, string) (*metadata.Topic, error) {
 	return nil, storage.ErrUnavailable
 }
 

@@ -33,7 +33,7 @@ const (
 // Topics finds topics.
 type Topics interface {
 	CachedTopic(name string) (*metadata.Topic, bool)
-	Topic(ctx context.Context, name string) (*metadata.Topic, error)
+	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic, error)
 	CheckContact(name string) error
 	Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error)
@@ -106,7 +106,7 @@ func (s *Service) Produce(ctx context.Context, req *v1.ProduceRequest) (*v1.Prod
 		// The name came from the cache and may belong to a new topic by now. What
 		// went into the deleted one is gone, so the whole request is repeated.
 		deleted := t.UID
-		switch t, err = s.deps.Topics.Topic(ctx, t.Name); {
+		switch t, err = s.deps.Topics.ReadTopic(ctx, t.Name); {
 		case errors.Is(err, storage.ErrTopicNotFound):
 			return nil, err
 		case err != nil: // the deletion is unconfirmed, so other ranges may have stored records
@@ -128,7 +128,7 @@ func (s *Service) topic(ctx context.Context, name string) (*metadata.Topic, erro
 	if err := s.deps.Topics.CheckContact(name); err != nil {
 		return nil, err
 	}
-	return s.deps.Topics.Topic(ctx, name)
+	return s.deps.Topics.ReadTopic(ctx, name)
 }
 
 // GetRoutes lists the slices of the active ranges.

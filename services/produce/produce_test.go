@@ -144,7 +144,7 @@ func (w *world) CachedTopic(name string) (*metadata.Topic, bool) {
 	return t, o == metadata.OutcomeOK
 }
 
-func (w *world) Topic(_ context.Context, name string) (*metadata.Topic, error) {
+func (w *world) ReadTopic(_ context.Context, name string) (*metadata.Topic, error) {
 	if t, ok := w.CachedTopic(name); ok {
 		return t, nil
 	}

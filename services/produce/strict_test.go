@@ -122,7 +122,7 @@ func TestWriteFollowsARecreatedTopic(t *testing.T) {
 // leaderlessTopics has a cache, and fails every linearizable read.
 type leaderlessTopics struct{ Topics }
 
-func (leaderlessTopics) Topic(context.Context, string) (*metadata.Topic, error) {
+func (leaderlessTopics) ReadTopic(context.Context, string) (*metadata.Topic, error) {
 	return nil, storage.ErrUnavailable
 }
 

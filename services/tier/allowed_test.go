@@ -55,7 +55,7 @@ func TestRestoreBringsNoBucketIn(t *testing.T) {
 		n.startAll()
 		s := n.brokers[brokerB].service
 		_, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, allowing())
-		if _, there := n.State().NamedPolicy(policy); !errors.Is(err, errNotAllowed) || there || n.record(topic.UID) != nil {
+		if _, there := n.CachedState().NamedPolicy(policy); !errors.Is(err, errNotAllowed) || there || n.record(topic.UID) != nil {
 			t.Fatalf("it came back, or its policy: %v, %v", err, there)
 		}
 		n.do(func() { n.root.Policies = append(n.root.Policies, root.NamedPolicy{Name: policy}) })

@@ -37,7 +37,7 @@ func TestCopyOfAFolderTouchesNothing(t *testing.T) {
 
 		other := newWorld(t)
 		defer other.killAll()
-		other.store, other.root.Buckets = w.store, w.State().Buckets
+		other.store, other.root.Buckets = w.store, w.CachedState().Buckets
 		other.policy.LocalAge = tiering.Max(time.Duration(0)) // it would let go of everything
 		same := other.topic("orders", 1)
 		for range 3 {
@@ -92,7 +92,7 @@ func TestReclaim(t *testing.T) {
 		w.killAll()
 		backup := newWorld(t)
 		defer backup.killAll()
-		backup.store, backup.root.Buckets = w.store, w.State().Buckets
+		backup.store, backup.root.Buckets = w.store, w.CachedState().Buckets
 		backup.startAll()
 		pass(time.Minute)
 		w.seal(topic, 0, 2, brokerA, brokerB)
@@ -124,7 +124,7 @@ func TestSetBackIsSeen(t *testing.T) {
 		w.await("all in the bucket", w.tiered)
 		old := newWorld(t) // as w is now
 		defer old.killAll()
-		old.store, old.root.Buckets = w.store, w.State().Buckets
+		old.store, old.root.Buckets = w.store, w.CachedState().Buckets
 		same := old.topic("orders", 1)
 		for range 5 {
 			w.seal(topic, 0, 2, brokerA)
@@ -163,7 +163,7 @@ func TestReclaimMoved(t *testing.T) {
 		w.seal(topic, 0, 2, brokerA)
 		w.await("in the bucket", w.tiered)
 		w.do(func() { w.root.TieringPaused = true })
-		if err := w.MoveBucket(t.Context(), root.MoveBucket{From: "mem:/", To: "mem:/moved", ExpectVersion: w.State().TieringVersion}); err != nil {
+		if err := w.MoveBucket(t.Context(), root.MoveBucket{From: "mem:/", To: "mem:/moved", ExpectVersion: w.CachedState().TieringVersion}); err != nil {
 			t.Fatal(err)
 		}
 		w.do(func() { w.root.TieringPaused = false })
@@ -219,7 +219,7 @@ func TestBucketInOtherWords(t *testing.T) {
 			w.killAll()
 			if url == "mem:/moved" {
 				w.do(func() { w.root.TieringPaused = true })
-				if err := w.MoveBucket(t.Context(), root.MoveBucket{From: "mem:/", To: url, ExpectVersion: w.State().TieringVersion}); err != nil {
+				if err := w.MoveBucket(t.Context(), root.MoveBucket{From: "mem:/", To: url, ExpectVersion: w.CachedState().TieringVersion}); err != nil {
 					t.Fatal(err)
 				}
 				w.do(func() { w.root.TieringPaused = false })

@@ -73,7 +73,7 @@ func TestNoObjectWithoutAManifest(t *testing.T) {
 				w.store.Heal()
 				w.await("all in the bucket", w.tiered)
 				was := map[storage.TopicUID][]byte{}
-				for _, topic := range w.Topics(0) {
+				for _, topic := range w.CachedTopics(0) {
 					was[topic.UID] = w.brokers[brokerA].batches(topic)
 				}
 				w.killAll()

@@ -50,7 +50,7 @@ func (e *UnfinishedError) Unwrap() error { return e.error }
 
 // FlushTo is Flush for what lies before a cursor; empty: what was acknowledged before the call. It may fail with an UnfinishedError, or because the cursor is none of the topic.
 func (s *Service) FlushTo(ctx context.Context, name, cursor string, told func(Left)) error {
-	t, err := s.deps.ControlPlane.Topic(ctx, name)
+	t, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 	if err == nil {
 		_, err = s.deps.ControlPlane.ReadState(ctx) // the refusals below are final
 	}

@@ -97,7 +97,7 @@ func TestNothingIsAdoptedWhilePaused(t *testing.T) {
 				t.Errorf("%s: %d segments are copied, %v", when, done, err)
 			}
 		}
-		if _, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Wanted{As: "copy"}); !errors.Is(err, storage.ErrConflict) || len(n.Topics(0)) != 1 {
+		if _, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Wanted{As: "copy"}); !errors.Is(err, storage.ErrConflict) || len(n.CachedTopics(0)) != 1 {
 			t.Errorf("restored under another name: %v", err)
 		}
 		n.do(func() { n.lose, n.root.TieringPaused = nil, false })

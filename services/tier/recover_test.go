@@ -168,10 +168,10 @@ func (w *world) simulateRecovery(rng *rand.Rand, unreachable bool) {
 	t := w.t
 	w.grace = time.Second
 	w.completeRoot()
-	first := w.State()
+	first := w.CachedState()
 	states, flushed := w.runHistory(rng)
 	lost, survivor := w.view(), states[rng.IntN(len(states))]
-	old := controlplane.Metadata{Root: []*root.State{first, w.State()}[rng.IntN(2)], Vnodes: map[uint32]*metadata.View{0: survivor}}
+	old := controlplane.Metadata{Root: []*root.State{first, w.CachedState()}[rng.IntN(2)], Vnodes: map[uint32]*metadata.View{0: survivor}}
 	disk := w.diskAt(survivor)
 	var bucketErr error
 	if unreachable {
@@ -232,7 +232,7 @@ func TestRecoveredRangeEndsWithItsOpenSegment(t *testing.T) {
 		Replicas: []storage.BrokerID{brokerB}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("header"),
 	}
 	seg := w.must(&open).Segment
-	old := controlplane.Metadata{Root: w.State(), Vnodes: map[uint32]*metadata.View{0: w.view()}}
+	old := controlplane.Metadata{Root: w.CachedState(), Vnodes: map[uint32]*metadata.View{0: w.view()}}
 	w.recoverFrom(old, restore.Survivor{Others: open.Replicas, Disk: survivorDisk{}}, nil)
 	open.Seq, open.Base, open.Nonce = 1, 5, w.nonce()
 	w.must(&metadata.SealSegment{

@@ -78,18 +78,18 @@ func (w *world) loseAndRecover(rng *rand.Rand, timeline storage.Timeline) {
 	states := []*metadata.View{w.view()}
 	var flushed []*metadata.Segment
 	for step := range 20 {
-		if len(w.Topics(0)) == 0 {
+		if len(w.CachedTopics(0)) == 0 {
 			w.topic("orders", 2)
 		}
 		if step%14 == 0 {
 			flushed = w.flushTopics()
 		}
-		w.changeTopic(rng, w.Topics(0)[0])
+		w.changeTopic(rng, w.CachedTopics(0)[0])
 		states = append(states, w.view())
 	}
 	w.killAll()
 	lost, survivor := w.view(), states[rng.IntN(len(states))]
-	old := controlplane.Metadata{Root: w.State(), Vnodes: map[uint32]*metadata.View{0: survivor}}
+	old := controlplane.Metadata{Root: w.CachedState(), Vnodes: map[uint32]*metadata.View{0: survivor}}
 	merged := w.recoverFrom(old, restore.Survivor{Disk: w.diskAt(survivor), Timeline: timeline}, nil)
 	if len(merged.Skipped) > 0 {
 		w.t.Fatalf("skipped: %v", merged.Skipped)
@@ -128,7 +128,7 @@ func TestReclaimAfterPartialRecovery(t *testing.T) {
 				}
 				w.flushTopics()
 				w.killAll()
-				old := controlplane.Metadata{Root: w.State(), Vnodes: map[uint32]*metadata.View{0: survivor}}
+				old := controlplane.Metadata{Root: w.CachedState(), Vnodes: map[uint32]*metadata.View{0: survivor}}
 				w.recoverFrom(old, restore.Survivor{Disk: w.diskAt(survivor)}, storage.ErrUnavailable)
 				w.startAll()
 				for range 10 {

@@ -94,10 +94,10 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 			n.refused, n.root.Policies[0].Settings = "wide", root.Settings{ReplicationFactor: &one}
 		})
 		did, err := s.Restore.Policies(t.Context(), "mem:/old", from)
-		if p, ok := n.State().NamedPolicy("week"); err != nil || len(did.Created) != 2 || len(did.Kept) != 0 || len(did.Failed) != 1 || !ok || *p.Settings.RetentionMaxAge != week {
+		if p, ok := n.CachedState().NamedPolicy("week"); err != nil || len(did.Created) != 2 || len(did.Kept) != 0 || len(did.Failed) != 1 || !ok || *p.Settings.RetentionMaxAge != week {
 			t.Errorf("policies %+v, %+v, %v", did, p, err)
 		}
-		if p, _ := n.State().NamedPolicy(root.DefaultPolicy); p.Settings.ReplicationFactor != nil && *p.Settings.ReplicationFactor != 1 || p.Settings.RetentionMaxAge == nil {
+		if p, _ := n.CachedState().NamedPolicy(root.DefaultPolicy); p.Settings.ReplicationFactor != nil && *p.Settings.ReplicationFactor != 1 || p.Settings.RetentionMaxAge == nil {
 			t.Errorf("default came back as %+v", p.Settings)
 		}
 		if did, err = s.Restore.Policies(t.Context(), "mem:/old", from); err != nil || len(did.Kept) != 2 {

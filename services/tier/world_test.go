@@ -300,7 +300,7 @@ func (w *world) view() *metadata.View {
 	return w.machine.View()
 }
 
-func (w *world) Topics(uint32) (out []*metadata.Topic) {
+func (w *world) CachedTopics(uint32) (out []*metadata.Topic) {
 	w.view().Topics(func(t *metadata.Topic) bool { out = append(out, t); return true })
 	return out
 }
@@ -321,7 +321,7 @@ func (w *world) ReadAll(context.Context) (*metadata.Catalog, error) {
 	return metadata.NewCatalog(w.view())
 }
 
-func (w *world) Topic(_ context.Context, name string) (*metadata.Topic, error) {
+func (w *world) ReadTopic(_ context.Context, name string) (*metadata.Topic, error) {
 	t, outcome := w.view().Topic(name)
 	if outcome != metadata.OutcomeOK {
 		return nil, storage.ErrTopicNotFound
@@ -341,14 +341,14 @@ func (w *world) UpdateReplicas(_ context.Context, cmd metadata.UpdateReplicas) (
 	return r.Segment, err
 }
 
-func (w *world) State() *root.State {
+func (w *world) CachedState() *root.State {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	st := w.root
 	return &st
 }
 
-func (w *world) GroupsOf(_ context.Context, topic, _, _ string, _ int) (out []controlplane.NamedGroup, more bool, err error) {
+func (w *world) ReadGroups(_ context.Context, topic, _, _ string, _ int) (out []controlplane.NamedGroup, more bool, err error) {
 	v := w.view()
 	t, outcome := v.Topic(topic)
 	if outcome != metadata.OutcomeOK {
@@ -361,7 +361,7 @@ func (w *world) GroupsOf(_ context.Context, topic, _, _ string, _ int) (out []co
 	return out, false, nil
 }
 
-func (w *world) ConsumerGroups(_ uint32, yield func(controlplane.NamedGroup) bool) {
+func (w *world) CachedGroups(_ uint32, yield func(controlplane.NamedGroup) bool) {
 	v := w.view()
 	v.Groups(func(id metadata.GroupID, g *group.Group) bool {
 		return yield(controlplane.NamedGroup{Name: id.Name, Topic: v.TopicByUID(id.Topic), Group: g})
@@ -374,7 +374,7 @@ func (w *world) ReadState(context.Context) (*root.State, error) {
 			w.catchUp()
 		}
 	})
-	return w.State(), nil
+	return w.CachedState(), nil
 }
 
 func (w *world) ClaimBucket(_ context.Context, url string, last, next tiering.Claim) error {
@@ -516,7 +516,7 @@ func (w *world) audit(alone bool) {
 	w.t.Helper()
 	w.store.Reveal()
 	recorded := map[string]bool{}
-	for _, t := range w.Topics(0) {
+	for _, t := range w.CachedTopics(0) {
 		for _, r := range t.Ranges() {
 			for _, seg := range r.Closed {
 				if seg.Object == nil {
@@ -578,7 +578,7 @@ func (w *world) evicted(t *metadata.Topic) bool {
 
 // tiered reports whether every sealed segment that lives has an object.
 func (w *world) tiered() bool {
-	for _, t := range w.Topics(0) {
+	for _, t := range w.CachedTopics(0) {
 		for _, r := range t.Ranges() {
 			for _, seg := range r.Closed {
 				if seg.HasData() && seg.Object == nil && seg.DeleteTime() == 0 {

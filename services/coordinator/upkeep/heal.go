@@ -176,7 +176,7 @@ func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair) (came bool) {
 // recordedElsewhere reports whether the record of a sealed segment, read anew, names other brokers than this one. What this broker has applied may be of
 // before the record named it: after a restart it can be older than what it acted on then.
 func (u *Upkeep) recordedElsewhere(ctx context.Context, t *metadata.Topic, id storage.SegmentID) bool {
-	now, err := u.deps.ControlPlane.Topic(ctx, t.Name)
+	now, err := u.deps.ControlPlane.ReadTopic(ctx, t.Name)
 	if err != nil || now.UID != t.UID {
 		return false
 	}

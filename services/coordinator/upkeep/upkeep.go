@@ -24,8 +24,8 @@ import (
 // ControlPlane is what is recorded.
 type ControlPlane interface {
 	CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool)
-	// Topic reads a topic behind everything that was decided before the call.
-	Topic(ctx context.Context, name string) (*metadata.Topic, error)
+	// ReadTopic reads a topic behind everything that was decided before the call.
+	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	UpdateReplicas(context.Context, metadata.UpdateReplicas) (*metadata.Segment, error)
 	Watch() *watch.Watcher
 }

@@ -82,7 +82,7 @@ func (s *Service) GetAssignment(ctx context.Context, req *v1.GetAssignmentReques
 
 // Reconcile gives out at once what splits and merges have changed.
 func (s *Service) Reconcile(ctx context.Context, req *v1.ReconcileRequest) (*v1.ReconcileResponse, error) {
-	t, g, err := s.deps.Records.Group(ctx, req.GetTopic(), req.GetGroup())
+	t, g, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup())
 	if err == nil && g == nil {
 		err = noGroup(req.GetTopic(), req.GetGroup())
 	}

@@ -30,16 +30,16 @@ const defaultSession = 30 * time.Second
 
 // Records has the recorded groups.
 type Records interface {
-	Group(ctx context.Context, topic, name string) (*metadata.Topic, *group.Group, error)
+	ReadGroup(ctx context.Context, topic, name string) (*metadata.Topic, *group.Group, error)
 	ChangeGroup(ctx context.Context, change metadata.GroupChange) (*group.Group, error)
-	GroupsOf(ctx context.Context, topic, prefix, after string, limit int) ([]controlplane.NamedGroup, bool, error)
+	ReadGroups(ctx context.Context, topic, prefix, after string, limit int) ([]controlplane.NamedGroup, bool, error)
 	CachedGroup(id metadata.GroupID) *group.Group
 	CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool)
 	GroupChanged(id metadata.GroupID) (changed <-chan struct{}, done func())
 	NewNonce() (metadata.Nonce, error)
 	Vnodes() []uint32
 	Leader(vnode uint32) bool
-	ConsumerGroups(vnode uint32, yield func(controlplane.NamedGroup) bool)
+	CachedGroups(vnode uint32, yield func(controlplane.NamedGroup) bool)
 }
 
 // Deps are the service's collaborators.
@@ -116,7 +116,7 @@ func (s *Service) find(ctx context.Context, topic, name, id string) (*member, er
 
 // look reads the record of a member anew.
 func (s *Service) look(ctx context.Context, topic string, m *member) error {
-	t, g, err := s.deps.Records.Group(ctx, topic, m.name)
+	t, g, err := s.deps.Records.ReadGroup(ctx, topic, m.name)
 	if err != nil {
 		return err
 	}
@@ -143,7 +143,7 @@ func (s *Service) join(ctx context.Context, req *v1.JoinRequest) (*member, error
 	if len(req.GetName()) > MaxMemberName {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "name of %d bytes: want at most %d", len(req.GetName()), MaxMemberName)
 	}
-	t, g, err := s.deps.Records.Group(ctx, req.GetTopic(), req.GetGroup())
+	t, g, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup())
 	if err != nil {
 		return nil, err
 	}

@@ -73,7 +73,7 @@ func (c *cluster) ChangeGroup(_ context.Context, change metadata.GroupChange) (*
 	}
 }
 
-func (c *cluster) Topic(context.Context, string) (*metadata.Topic, error) {
+func (c *cluster) ReadTopic(context.Context, string) (*metadata.Topic, error) {
 	return c.machine.View().TopicByUID(topic), nil
 }
 
@@ -96,7 +96,7 @@ func (c *cluster) CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool)
 
 func (c *cluster) CachedGroup(id metadata.GroupID) *group.Group { return c.machine.View().Group(id) }
 
-func (c *cluster) Group(_ context.Context, _, name string) (*metadata.Topic, *group.Group, error) {
+func (c *cluster) ReadGroup(_ context.Context, _, name string) (*metadata.Topic, *group.Group, error) {
 	return c.machine.View().TopicByUID(topic), c.CachedGroup(metadata.GroupID{Topic: topic, Name: name}), nil
 }
 
@@ -105,14 +105,14 @@ func (c *cluster) NewNonce() (metadata.Nonce, error) {
 	return metadata.Nonce{c.ids}, nil
 }
 
-func (c *cluster) GroupsOf(context.Context, string, string, string, int) ([]controlplane.NamedGroup, bool, error) {
+func (c *cluster) ReadGroups(context.Context, string, string, string, int) ([]controlplane.NamedGroup, bool, error) {
 	return nil, false, nil
 }
 func (c *cluster) GroupChanged(metadata.GroupID) (<-chan struct{}, func()) { return nil, func() {} }
 func (c *cluster) Changed(storage.TopicUID) (<-chan struct{}, func())      { return nil, func() {} }
 func (c *cluster) Vnodes() []uint32                                        { return []uint32{1} }
 func (c *cluster) Leader(uint32) bool                                      { return true }
-func (c *cluster) ConsumerGroups(_ uint32, yield func(controlplane.NamedGroup) bool) {
+func (c *cluster) CachedGroups(_ uint32, yield func(controlplane.NamedGroup) bool) {
 	v := c.machine.View()
 	v.Groups(func(id metadata.GroupID, g *group.Group) bool {
 		return yield(controlplane.NamedGroup{Name: id.Name, Topic: v.TopicByUID(id.Topic), Group: g})

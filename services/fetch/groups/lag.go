@@ -76,7 +76,7 @@ func (s *Service) count(ctx context.Context, before map[metadata.GroupID]*lagRep
 	var all []controlplane.NamedGroup
 	for _, v := range s.deps.Records.Vnodes() {
 		if s.deps.Records.Leader(v) {
-			s.deps.Records.ConsumerGroups(v, func(g controlplane.NamedGroup) bool {
+			s.deps.Records.CachedGroups(v, func(g controlplane.NamedGroup) bool {
 				all = append(all, g)
 				return true
 			})

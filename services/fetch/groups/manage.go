@@ -32,7 +32,7 @@ func whole(t *metadata.Topic, g *group.Group) frontier.Frontier {
 
 // DescribeGroup tells members, positions and how far they are behind.
 func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupRequest) (*v1.DescribeGroupResponse, error) {
-	t, g, err := s.deps.Records.Group(ctx, req.GetTopic(), req.GetGroup())
+	t, g, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup())
 	if err == nil && g == nil {
 		err = noGroup(req.GetTopic(), req.GetGroup())
 	}
@@ -80,7 +80,7 @@ func (s *Service) ListGroups(ctx context.Context, req *v1.ListGroupsRequest) (*v
 	if err != nil {
 		return nil, err
 	}
-	groups, more, err := s.deps.Records.GroupsOf(ctx, req.GetTopic(), req.GetPrefix(), after, size)
+	groups, more, err := s.deps.Records.ReadGroups(ctx, req.GetTopic(), req.GetPrefix(), after, size)
 	if err != nil {
 		return nil, err
 	}
@@ -101,7 +101,7 @@ func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v
 	}
 	// Place accepts a cursor on cached metadata. This read brings the cache up to date.
 	if metadata.ValidTopicName(req.GetTopic()) == nil {
-		if _, _, err := s.deps.Records.Group(ctx, req.GetTopic(), req.GetGroup()); err != nil {
+		if _, _, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup()); err != nil {
 			return nil, err
 		}
 	}
@@ -133,7 +133,7 @@ func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v
 
 // DeleteGroup forgets a group.
 func (s *Service) DeleteGroup(ctx context.Context, req *v1.DeleteGroupRequest) (*v1.DeleteGroupResponse, error) {
-	t, g, err := s.deps.Records.Group(ctx, req.GetTopic(), req.GetGroup())
+	t, g, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup())
 	if err != nil {
 		return nil, err
 	}

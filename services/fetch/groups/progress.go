@@ -43,7 +43,7 @@ func (p *progress) sampleGroup(g *group.Group, now time.Time, samples map[group.
 func (s *Service) sampleProgress() {
 	now, samples := s.deps.Now(), map[group.MemberID]sample{}
 	for _, v := range s.deps.Records.Vnodes() {
-		s.deps.Records.ConsumerGroups(v, func(g controlplane.NamedGroup) bool {
+		s.deps.Records.CachedGroups(v, func(g controlplane.NamedGroup) bool {
 			if len(g.Members) > 0 {
 				s.progress.sampleGroup(g.Group, now, samples)
 			}

@@ -63,7 +63,7 @@ func (s *Service) due(seen *sights, now storage.Time) (out []metadata.GroupChang
 			if !s.deps.Records.Leader(v) {
 				continue
 			}
-			s.deps.Records.ConsumerGroups(v, func(g controlplane.NamedGroup) bool {
+			s.deps.Records.CachedGroups(v, func(g controlplane.NamedGroup) bool {
 				if len(g.Members) == 0 {
 					return true
 				}

@@ -137,7 +137,7 @@ func (s *Service) replace(ctx context.Context, id storage.SegmentID) error {
 // Unseen is nil if no other broker sees an object that this one does not see. Else this one has another bucket under the same URL, such as a folder of its own, and must not
 // overrule them. Errors: storage.ErrConflict, storage.ErrUnavailable (one that is there does not answer).
 func (s *Service) Unseen(ctx context.Context, seg *metadata.Segment) error {
-	for _, b := range s.topics.State().Brokers {
+	for _, b := range s.topics.CachedState().Brokers {
 		if b.ID == s.topics.Self || s.topics.Gone(b.ID) {
 			continue
 		}

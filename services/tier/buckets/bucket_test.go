@@ -28,7 +28,7 @@ func (a *away) Head(_ context.Context, key string) (objectstore.Info, error) {
 // plane knows of no bucket.
 type plane struct{ topics.ControlPlane }
 
-func (plane) State() *root.State { return &root.State{} }
+func (plane) CachedState() *root.State { return &root.State{} }
 
 // TestHasty: a bucket that has not answered is left alone for a while, each time as long.
 func TestHasty(t *testing.T) {

@@ -59,7 +59,7 @@ func (bs *Buckets) Claimed() (out []string) {
 	for t := range bs.topics.All() {
 		add(bs.topics.Place(bs.topics.Policy(t).Bucket).URL)
 	}
-	for _, b := range bs.topics.State().Buckets {
+	for _, b := range bs.topics.CachedState().Buckets {
 		if b.MovedTo == "" {
 			add(b.URL)
 		}

@@ -24,8 +24,8 @@ func Taken(url string) error {
 
 // ControlPlane is the metadata of a cluster, as far as it has claims.
 type ControlPlane interface {
-	// State is what was last applied here of what is cluster-wide.
-	State() *root.State
+	// CachedState is what was last applied here of what is cluster-wide.
+	CachedState() *root.State
 	// ReadState is State as of everything that was decided before the call.
 	ReadState(context.Context) (*root.State, error)
 	// ClaimBucket records a claim on a bucket in the place of the last one.
@@ -43,7 +43,7 @@ type onRecord struct {
 }
 
 // Last implements Register.
-func (r onRecord) Last() tiering.Claim { return r.cp.State().Claim(r.url) }
+func (r onRecord) Last() tiering.Claim { return r.cp.CachedState().Claim(r.url) }
 
 // Read implements Register.
 func (r onRecord) Read(ctx context.Context) (tiering.Claim, error) {

@@ -34,7 +34,7 @@ func (s *Service) leadsCluster() bool { return s.topics.Bucket != "" && s.topics
 
 // settleCluster writes what is cluster-wide into the broker's own bucket, if it has changed. The broker that leads the first vnode does it.
 func (s *Service) settleCluster(ctx context.Context) error {
-	st := s.topics.State()
+	st := s.topics.CachedState()
 	last, done := s.settler.cluster, written{version: st.PolicyVersion, to: st.Place(s.topics.Bucket), at: time.Now()}
 	if !s.leadsCluster() {
 		return nil

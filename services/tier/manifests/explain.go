@@ -21,7 +21,7 @@ func (s *Service) Explain(ctx context.Context, b *buckets.Bucket, t *metadata.To
 	if seg.Loss() == nil && b.Explained.Has(seg.ID.Range) {
 		return nil
 	}
-	now, err := s.deps.ControlPlane.Topic(ctx, t.Name)
+	now, err := s.deps.ControlPlane.ReadTopic(ctx, t.Name)
 	if err != nil {
 		return err
 	}
@@ -66,7 +66,7 @@ func (s *Service) overruled(ctx context.Context, b *buckets.Bucket, t *metadata.
 	if version <= t.MetaVersion {
 		return nil
 	}
-	now, err := s.deps.ControlPlane.Topic(ctx, t.Name)
+	now, err := s.deps.ControlPlane.ReadTopic(ctx, t.Name)
 	if err != nil || now.UID != t.UID || now.MetaVersion >= version { // it has changed since it was read
 		return err
 	}

@@ -61,7 +61,7 @@ func (s *Service) lookAtGroups(ctx context.Context, running *sync.WaitGroup) {
 		if !s.topics.Leader(vnode) {
 			continue
 		}
-		s.deps.ControlPlane.ConsumerGroups(vnode, func(g controlplane.NamedGroup) bool {
+		s.deps.ControlPlane.CachedGroups(vnode, func(g controlplane.NamedGroup) bool {
 			uid := g.Topic.UID
 			count[uid]++
 			if p := u.groups[uid]; p == nil || !p.tells(g) {
@@ -150,7 +150,7 @@ func (s *Service) dropGroups(ctx context.Context, b *buckets.Bucket, topic stora
 
 // places reads where the groups of a topic stand.
 func (s *Service) places(ctx context.Context, t *metadata.Topic) (groups []controlplane.NamedGroup, out []manifest.GroupPlace, err error) {
-	groups, _, err = s.deps.ControlPlane.GroupsOf(ctx, t.Name, "", "", math.MaxInt)
+	groups, _, err = s.deps.ControlPlane.ReadGroups(ctx, t.Name, "", "", math.MaxInt)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -160,7 +160,7 @@ func (s *Service) places(ctx context.Context, t *metadata.Topic) (groups []contr
 		}
 		out = append(out, PlaceOf(g.Name, g.Group))
 	}
-	if level := s.topics.State().Level; level < manifest.LevelChunks && manifest.NeedsChunks(out) {
+	if level := s.topics.CachedState().Level; level < manifest.LevelChunks && manifest.NeedsChunks(out) {
 		tooLow := &controlplane.LevelError{Needs: manifest.LevelChunks, Cluster: level}
 		return nil, nil, fmt.Errorf("back up %d consumer groups of topic %s: %w", len(out), t.Name, tooLow)
 	}

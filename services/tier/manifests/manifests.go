@@ -32,11 +32,11 @@ type Config struct {
 
 // ControlPlane reads behind everything that was decided before the call: a leader that was deposed must not give a version another content.
 type ControlPlane interface {
-	Topic(ctx context.Context, name string) (*metadata.Topic, error)
+	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	ReadState(context.Context) (*root.State, error)
-	GroupsOf(ctx context.Context, topic, prefix, after string, limit int) (groups []controlplane.NamedGroup, more bool, err error)
-	// ConsumerGroups are those of a vnode as they were last applied here.
-	ConsumerGroups(vnode uint32, yield func(controlplane.NamedGroup) bool)
+	ReadGroups(ctx context.Context, topic, prefix, after string, limit int) (groups []controlplane.NamedGroup, more bool, err error)
+	// CachedGroups are those of a vnode as they were last applied here.
+	CachedGroups(vnode uint32, yield func(controlplane.NamedGroup) bool)
 }
 
 // Deps are a Service's collaborators.

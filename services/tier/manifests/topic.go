@@ -119,7 +119,7 @@ func (s *Service) homes(t *metadata.Topic, first string) (out []root.Place) {
 // mentioned are the places of other buckets of this cluster that have manifests of a topic: what it had there is gone, and its policy names another. What they answer is kept
 // in known. The error is that of those that could not be asked.
 func (s *Service) mentioned(ctx context.Context, t *metadata.Topic, homes []root.Place, known map[root.Place]written) (out []root.Place, err error) {
-	for _, c := range s.topics.State().Buckets {
+	for _, c := range s.topics.CachedState().Buckets {
 		at := s.topics.Place(c.URL)
 		if c.MovedTo != "" || slices.Contains(homes, at) {
 			continue
@@ -175,7 +175,7 @@ func (s *Service) answers(ctx context.Context, at root.Place) error {
 
 // latest is a topic as of everything that was decided before the call.
 func (s *Service) latest(ctx context.Context, name string, uid storage.TopicUID) (*metadata.Topic, error) {
-	t, err := s.deps.ControlPlane.Topic(ctx, name)
+	t, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 	if err != nil {
 		return nil, err
 	}

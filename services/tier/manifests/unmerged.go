@@ -32,7 +32,7 @@ func (s *Service) CheckMerged(ctx context.Context, b *buckets.Bucket) error {
 		if err != nil {
 			return buckets.Error(err)
 		}
-		t, err = s.deps.ControlPlane.Topic(ctx, t.Name)
+		t, err = s.deps.ControlPlane.ReadTopic(ctx, t.Name)
 		if err != nil && !errors.Is(err, storage.ErrTopicNotFound) {
 			return err
 		}

@@ -32,7 +32,7 @@ func (s *Service) needsSource(was *metadata.Segment) bool {
 // it is broken off. One whose object is damaged or gone keeps no other from being copied. Errors: storage.ErrTopicNotFound, storage.ErrInvalid (there is no
 // bucket to copy to), storage.ErrConflict (tiering is paused, or somebody else is at it), storage.ErrCorrupt (some were not copied, for that reason), storage.ErrUnavailable.
 func (s *Service) Adopt(ctx context.Context, name string, told func(Adopted)) error {
-	t, err := s.deps.ControlPlane.Topic(ctx, name)
+	t, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 	if err == nil {
 		_, err = s.deps.ControlPlane.ReadState(ctx) // the refusals below are final
 	}

@@ -62,14 +62,14 @@ func (s *Service) Policies(ctx context.Context, url string, cluster storage.Clus
 // may not name is the error of want.Allow.
 func (s *Service) bringPolicy(ctx context.Context, url string, cluster storage.ClusterID, r *Restorable, want Wanted) error {
 	name := r.Plan.State.Policy
-	if _, here := s.topics.State().PolicyOf(name); here {
+	if _, here := s.topics.CachedState().PolicyOf(name); here {
 		return nil
 	}
 	all, err := s.policiesInOrder(ctx, url, cluster)
 	if err != nil {
 		return err
 	}
-	missing := lacking(s.topics.State(), all, name)
+	missing := lacking(s.topics.CachedState(), all, name)
 	for _, p := range missing {
 		if want.Allow == nil {
 			break
@@ -106,7 +106,7 @@ func lacking(st *root.State, all []manifest.Policy, name string) []manifest.Poli
 func (s *Service) createPolicies(ctx context.Context, all []manifest.Policy) (out RestoredPolicies, err error) {
 	out.Failed = map[string]error{}
 	for _, p := range all {
-		u, taken, err := updateOf(s.topics.State(), p)
+		u, taken, err := updateOf(s.topics.CachedState(), p)
 		if taken {
 			out.Kept = append(out.Kept, p.Name)
 			continue

@@ -36,8 +36,8 @@ import (
 // ControlPlane records what is restored.
 type ControlPlane interface {
 	ReadState(context.Context) (*root.State, error)
-	// Topic reads a topic behind everything that was decided before the call.
-	Topic(ctx context.Context, name string) (*metadata.Topic, error)
+	// ReadTopic reads a topic behind everything that was decided before the call.
+	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	NewNonce() (metadata.Nonce, error)
 	UpdatePolicy(context.Context, controlplane.PolicyUpdate) (root.Policy, error)
 	ImportTopic(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, groups []metadata.GroupChange, refused func(group string, why error)) (*metadata.Topic, error)
@@ -147,7 +147,7 @@ func (s *Service) Plans(ctx context.Context, url string, cluster storage.Cluster
 	if err != nil {
 		return nil, err
 	}
-	st := s.topics.State()
+	st := s.topics.CachedState()
 	if !want.WithoutPolicies {
 		st = withPolicies(st, there)
 	}
@@ -353,7 +353,7 @@ func (s *Service) Topic(ctx context.Context, url string, cluster storage.Cluster
 	if err := s.bring(ctx, t, ranges, &r); err != nil {
 		return r, err
 	}
-	r.Kept = kept(s.topics.State(), r.Plan)
+	r.Kept = kept(s.topics.CachedState(), r.Plan)
 	s.log.InfoContext(ctx, "topic restored", "topic", t.Name, "uid", t.UID.String(), "from", url, "segments", r.Plan.Segments, "holes", len(r.Plan.Holes), "groups", len(r.Plan.Groups), "kept", r.Kept)
 	if want.As != "" {
 		err = s.Adopt(ctx, t.Name, nil)
@@ -364,7 +364,7 @@ func (s *Service) Topic(ctx context.Context, url string, cluster storage.Cluster
 // unknownHere refuses to bring back a topic that was deleted here, and one of this cluster (own) that is here. Errors: storage.ErrTopicExists, storage.ErrConflict.
 func (s *Service) unknownHere(ctx context.Context, name string, uid storage.TopicUID, own bool) error {
 	if own {
-		_, err := s.deps.ControlPlane.Topic(ctx, name)
+		_, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 		if err == nil {
 			return fmt.Errorf("restore topic %s: %w", name, storage.ErrTopicExists)
 		}

@@ -47,7 +47,7 @@ func (s *Service) shiftTimes(ctx context.Context, t *metadata.Topic, until stora
 		if !errors.Is(err, storage.ErrConflict) || ctx.Err() != nil {
 			return err
 		}
-		now, err := s.deps.ControlPlane.Topic(ctx, t.Name) // it was changed in between
+		now, err := s.deps.ControlPlane.ReadTopic(ctx, t.Name) // it was changed in between
 		if err != nil || now.UID != t.UID {
 			return err
 		}

@@ -29,7 +29,7 @@ type ControlPlane interface {
 	UpdateReplicas(context.Context, metadata.UpdateReplicas) (*metadata.Segment, error)
 	ReadAll(context.Context) (*metadata.Catalog, error)
 	ReadState(context.Context) (*root.State, error)
-	Topic(ctx context.Context, name string) (*metadata.Topic, error)
+	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 }
 
 // Deps are a Service's collaborators.
@@ -127,7 +127,7 @@ func (s *Service) planDeletions(ctx context.Context, t *metadata.Topic) (*metada
 	if !slices.ContainsFunc(s.topics.Plan(t, true).Actions, deletes) {
 		return t, nil, nil
 	}
-	t, err := s.deps.ControlPlane.Topic(ctx, t.Name)
+	t, err := s.deps.ControlPlane.ReadTopic(ctx, t.Name)
 	if err == nil {
 		_, err = s.deps.ControlPlane.ReadState(ctx) // also updates the cache that Plan uses
 	}
@@ -150,7 +150,7 @@ const crowdedAgain = time.Hour
 
 // isCrowded reports whether a topic has four fifths of the segments that one can have. At all of them it takes no writes.
 func (s *Service) isCrowded(t *metadata.Topic) bool {
-	most := metadata.MostSegments(s.topics.State().Level)
+	most := metadata.MostSegments(s.topics.CachedState().Level)
 	if t.Segments() < most/5*4 {
 		delete(s.crowded, t.UID)
 		return false

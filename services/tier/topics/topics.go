@@ -21,12 +21,12 @@ type ControlPlane interface {
 	Vnodes() []uint32
 	Leader(vnode uint32) bool
 	CoordinatorOf(storage.TopicUID) (storage.BrokerID, bool)
-	Topics(vnode uint32) []*metadata.Topic
+	CachedTopics(vnode uint32) []*metadata.Topic
 	CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool)
 	CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error)
 	// Condemned is the fact by which a name is of nothing that lives, for ever; empty: none is known.
 	Condemned(metadata.Name) (why string, since storage.Time)
-	State() *root.State
+	CachedState() *root.State
 	Watch() *watch.Watcher
 }
 
@@ -50,10 +50,10 @@ type View struct {
 func (v *View) Time() storage.Time { return storage.Time(time.Now().UnixNano()) }
 
 // Paused reports whether uploads, evictions and retention are stopped by an operator. Reads go on.
-func (v *View) Paused() bool { return v.State().TieringPaused }
+func (v *View) Paused() bool { return v.CachedState().TieringPaused }
 
 // Place is where the bucket of a URL lies now.
-func (v *View) Place(url string) root.Place { return v.State().Place(url) }
+func (v *View) Place(url string) root.Place { return v.CachedState().Place(url) }
 
 // Policy is a topic's policy with this broker's values where it names none.
 func (v *View) Policy(t *metadata.Topic) tiering.Policy { return v.Whole(v.PolicyOf(t)) }
@@ -72,7 +72,7 @@ func (v *View) Whole(p tiering.Policy) tiering.Policy {
 func (v *View) All() iter.Seq[*metadata.Topic] {
 	return func(yield func(*metadata.Topic) bool) {
 		for _, vnode := range v.Vnodes() {
-			for _, t := range v.Topics(vnode) {
+			for _, t := range v.CachedTopics(vnode) {
 				if !yield(t) {
 					return
 				}
@@ -146,7 +146,7 @@ func (v *View) Each(ctx context.Context, fn func(context.Context, *metadata.Topi
 			continue
 		case <-tick.C:
 		}
-		st := v.State()
+		st := v.CachedState()
 		now, version := time.Now(), st.PolicyVersion+st.TieringVersion
 		if changes := w.Take(); changes.All || version != policies || now.Sub(last) >= FullEvery || now.Before(last) {
 			last, policies = now, version
