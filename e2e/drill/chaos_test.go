@@ -4,8 +4,10 @@ import (
 	"context"
 	"flag"
 	"fmt"
+	"io"
 	"maps"
 	"math/rand/v2"
+	"net/http"
 	"slices"
 	"strings"
 	"sync"
@@ -33,6 +35,8 @@ const (
 	// segmentAge and faultDuration make every range roll twice during a fault.
 	segmentAge    = 4 * time.Second
 	faultDuration = 10 * time.Second
+	// longFault lets brokers count each other as absent, which changes their behavior.
+	longFault = 40 * time.Second
 )
 
 // chaos is one run of TestChaos.
@@ -80,7 +84,11 @@ func TestChaos(t *testing.T) {
 		if other := nextOverlap(); other.inject != nil && other.name != f.name && (!f.allBrokers || other.noBroker) {
 			faults = []fault{other, f}
 		}
-		for kind, d := range x.runRound(rng, faults, nextOperation(), nextOperation()) {
+		duration := faultDuration
+		if rng.IntN(6) == 0 && len(worst[f.name]) > 0 { // not the first time, to keep short runs short
+			duration = longFault
+		}
+		for kind, d := range x.runRound(rng, faults, duration, nextOperation(), nextOperation()) {
 			worst[f.name].raise(kind, d)
 		}
 	}
@@ -140,7 +148,7 @@ func startChaos(t *testing.T) *chaos {
 
 // runRound injects faults into one broker, requires progress while they last,
 // and heals them. The operations start just before, or some seconds later.
-func (x *chaos) runRound(rng *rand.Rand, faults []fault, ops ...operation) delays {
+func (x *chaos) runRound(rng *rand.Rand, faults []fault, duration time.Duration, ops ...operation) delays {
 	order := rng.Perm(len(x.c.nodes))
 	victim, peer := x.c.nodes[order[0]], x.c.nodes[order[1]]
 	what := fmt.Sprintf("node %d (peer %d):", victim.number, peer.number)
@@ -167,7 +175,7 @@ func (x *chaos) runRound(rng *rand.Rand, faults []fault, ops ...operation) delay
 			defer f.inject(x, target{victim, peer, during})()
 		}
 		last := faults[len(faults)-1]
-		for began := time.Now(); !last.allBrokers && time.Since(began) < faultDuration; {
+		for began := time.Now(); !last.allBrokers && time.Since(began) < duration; {
 			x.awaitProgress("during "+what, during)
 		}
 		if last.halfWorking {
@@ -242,9 +250,20 @@ func (x *chaos) awaitDiagnosis(victim, peer, witness *node) {
 	until(x.t, "/readyz and the cluster status show the fault", func() bool {
 		return slices.ContainsFunc(x.c.status(witness).GetBrokers(), func(s *v1.Broker) bool {
 			b := x.c.byID(s.GetId())
-			return (b == victim || b == peer) && (!s.GetAlive() || len(s.GetWaits()) > 0) && !b.ready()
+			return (b == victim || b == peer) && (!s.GetAlive() || len(s.GetWaits()) > 0) && !b.ready() && failsGRPCHealth(b)
 		})
 	})
+}
+
+func failsGRPCHealth(b *node) bool {
+	url := "http://" + b.ports[0] + "/grpc.health.v1.Health/Check"
+	res, err := (&http.Client{Timeout: callTimeout}).Post(url, "application/json", strings.NewReader("{}"))
+	if err != nil {
+		return false
+	}
+	defer res.Body.Close()
+	text, _ := io.ReadAll(res.Body)
+	return strings.Contains(string(text), "NOT_SERVING")
 }
 
 // verifyTopics runs after the writers have stopped. The live readers must reach

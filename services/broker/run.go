@@ -52,12 +52,7 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	close(b.front.running)
 	b.ready.Store(true)
 
-	select {
-	case <-ctx.Done():
-	case <-b.again:
-	case <-loopsCtx.Done(): // something that must run has ended
-	case <-b.backgroundCtx.Done():
-	}
+	b.awaitStop(ctx, loopsCtx.Done())
 	b.ready.Store(false)
 	b.setHealth(grpchealth.StatusNotServing)
 	grace, cancel := context.WithTimeout(context.WithoutCancel(ctx), b.cfg.DrainGrace)
@@ -83,6 +78,32 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	default:
 	}
 	return err
+}
+
+// awaitStop returns when the broker must stop. Until then it reports a
+// half-working broker to gRPC health checks, without touching a disk.
+func (b *Broker) awaitStop(ctx context.Context, loopEnded <-chan struct{}) {
+	tick := time.NewTicker(time.Second)
+	defer tick.Stop()
+	for reported := grpchealth.StatusServing; ; {
+		select {
+		case <-tick.C:
+			status := grpchealth.StatusServing
+			if b.health.DiskHung() || b.health.Reason(b.self) != "" || !b.cp.Status().Ready {
+				status = grpchealth.StatusNotServing
+			}
+			if status != reported {
+				b.setHealth(status)
+				reported = status
+			}
+			continue
+		case <-ctx.Done():
+		case <-b.again:
+		case <-loopEnded:
+		case <-b.backgroundCtx.Done():
+		}
+		return
+	}
 }
 
 // handOver gives what this broker leads to others, while it still serves: at most half of the grace.

@@ -356,7 +356,9 @@ func (s *Service) Topic(ctx context.Context, url string, cluster storage.Cluster
 	r.Kept = kept(s.topics.CachedState(), r.Plan)
 	s.log.InfoContext(ctx, "topic restored", "topic", t.Name, "uid", t.UID.String(), "from", url, "segments", r.Plan.Segments, "holes", len(r.Plan.Holes), "groups", len(r.Plan.Groups), "kept", r.Kept)
 	if want.As != "" {
-		err = s.Adopt(ctx, t.Name, nil)
+		if err = s.Adopt(ctx, t.Name, nil); err != nil {
+			err = fmt.Errorf("%s is readable but still depends on its source; finish with malachi restore adopt: %w", t.Name, err)
+		}
 	}
 	return r, err
 }
