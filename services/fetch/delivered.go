@@ -1,6 +1,8 @@
 package fetch
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -40,4 +42,19 @@ func delivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) err
 		return err
 	}
 	return f.Fit(metadata.Lineage{Topic: t})
+}
+
+// applyDelivered is delivered for a cursor that goes back to the client. An
+// offset past the end would skip later records. The check is bounded, because
+// an unavailable range must not keep a consumer from saving its position.
+func (s *Service) applyDelivered(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) error {
+	if err := delivered(t, f, had); err != nil {
+		return badCursor(err)
+	}
+	ctx, cancel := context.WithTimeout(ctx, silentAfter)
+	defer cancel()
+	if err := s.CheckOffsets(ctx, t, *f); errors.Is(err, storage.ErrBeyondEnd) {
+		return err
+	}
+	return nil
 }

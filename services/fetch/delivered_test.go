@@ -28,6 +28,9 @@ func TestWithinAPage(t *testing.T) {
 		c, err := s.GetCursor(t.Context(), &v1.GetCursorRequest{Topic: "t", Cursor: start.GetCursor(), Delivered: []*v1.Delivered{{Slice: slice, Offset: offset}}})
 		return c.GetCursor(), err
 	}
+	if _, err := within(11, nil); reasonOf(err) != v1.Reason_BEYOND_END {
+		t.Errorf("past the end: %v", err)
+	}
 	f.apply(t, &metadata.SealSegment{TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 10, DataBytes: 5000, Digest: 1,
 		Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize})
 	f.apply(t, &metadata.ResolveSegment{TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{4}, LostFrom: 10, DataBytes: 5000, Digest: 2, Time: 3,

@@ -444,7 +444,7 @@ func (s *Service) GetCursor(ctx context.Context, req *v1.GetCursorRequest) (*v1.
 		}
 	}
 	if err == nil && len(req.GetDelivered()) > 0 {
-		err = badCursor(delivered(t, &f, req.GetDelivered()))
+		err = s.applyDelivered(ctx, t, &f, req.GetDelivered())
 	}
 	if err != nil {
 		return nil, err

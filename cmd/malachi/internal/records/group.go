@@ -56,21 +56,32 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) 
 			}
 			return err
 		}
+		members := 0
 		m, err := r.session.ConsumeGroup(topic, f.group, client.GroupConfig{
 			From: as.config.From, Until: as.config.Until, ExitAtEnd: f.exitAtEnd, FailOnGap: f.failOnGap,
 			Name: f.member, Session: f.session, WorkTimeout: f.workTimeout,
 			OnLost: func(cause error) {
 				terminal.Say(r.std.Err, "malachi: group %s: lost the ranges of %s: %v", f.group, topic, cause)
 			},
-			OnGap:    func(g client.Gap) { terminal.Say(r.std.Err, "malachi: gap: %s", gapText(g)) },
-			OnAssign: func(a client.Assigned) { r.tellAssigned(f.group, a) }, BeforeCommit: flush})
+			OnGap: func(g client.Gap) { terminal.Say(r.std.Err, "malachi: gap: %s", gapText(g)) },
+			OnAssign: func(a client.Assigned) {
+				members = a.Members
+				r.tellAssigned(f.group, a)
+			},
+			BeforeCommit: flush,
+		})
 		if err != nil {
 			return nil, exit.AsUsage(err)
 		}
 		readers = append(readers, &r)
 		all.Go(func() error {
 			defer stop(nil)
-			return r.readMember(some, m)
+			err := r.readMember(some, m)
+			if err == nil && members > 1 {
+				terminal.Say(r.std.Err, "malachi: the ranges of other members may have unread records: see malachi group describe %s %s",
+					topic, f.group)
+			}
+			return err
 		})
 	}
 	err := all.Wait()

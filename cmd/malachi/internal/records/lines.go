@@ -59,6 +59,9 @@ func (l *lines) next() ([]byte, error) {
 		return line, err
 	}
 	if l.n == 1 {
+		if bytes.HasPrefix(line, []byte("\x1f\x8b\x08")) {
+			return nil, encodingError{exit.Usage("it is compressed with gzip: pipe the file through zcat; --raw stores it as it is")}
+		}
 		if name := l.encoding(line); name != "" {
 			return nil, encodingError{exit.Usage("it looks like %s: convert the file, such as with iconv -f %s -t UTF-8; --raw stores it as it is", name, name)}
 		}
