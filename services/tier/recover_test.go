@@ -159,7 +159,7 @@ func TestRecoverySimulation(t *testing.T) {
 	inv.Covers(t, "INV-C16", "INV-T18")
 	for seed := range uint64(60) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			bubble(t, func(t *testing.T, w *world) { w.simulateRecovery(rand.New(rand.NewPCG(seed, 0)), seed%4 == 3) })
+			bubble(t, func(_ *testing.T, w *world) { w.simulateRecovery(rand.New(rand.NewPCG(seed, 0)), seed%4 == 3) })
 		})
 	}
 }

@@ -34,7 +34,7 @@ func countFitting(groups []GroupPlace) int {
 }
 
 func (g *Groups) encodeChunked() ([]byte, error) {
-	file := make([]byte, headBytes)
+	file := append([]byte(nil), make([]byte, headBytes)...)
 	for rest := g.Groups; len(rest) > 0; {
 		n := countFitting(rest)
 		chunk, err := g.encodeChunk(rest[:n])
