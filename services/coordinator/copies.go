@@ -131,7 +131,8 @@ func (c *Coordinator) copyStep(t *metadata.Topic, seg *metadata.Segment, brokers
 	}
 	switch have := len(stay) + len(seg.Incoming()); {
 	case have < min(wanted, have+spare(seg, brokers)):
-		if under >= incomingMost {
+		// A producer's retry waits until a thin segment has a quorum of replicas or an object.
+		if urgent := seg.Thin && seg.Object == nil; under >= incomingMost && !urgent {
 			return nil
 		}
 		for _, b := range choose(min(wanted, have+spare(seg, brokers))) {

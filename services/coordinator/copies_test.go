@@ -494,3 +494,16 @@ func TestShortageIsTold(t *testing.T) {
 		t.Errorf("%+v, want %+v", s, want)
 	}
 }
+
+func TestThinSegmentIsRepairedBeforeTheBacklog(t *testing.T) {
+	inv.Covers(t, "INV-R17")
+	w := newWorld(t, brokerA, brokerB, brokerC)
+	topic := w.topic("t")
+	seg := *w.sealedOn(topic, brokerA, brokerB)
+	c := w.coordinator()
+	for _, seg.Thin = range []bool{false, true} {
+		if cmd := c.copyStep(topic, &seg, w.candidates(), incomingMost); (cmd != nil) != seg.Thin {
+			t.Errorf("thin %v: %+v", seg.Thin, cmd)
+		}
+	}
+}

@@ -34,7 +34,7 @@ func countFitting(groups []GroupPlace) int {
 }
 
 func (g *Groups) encodeChunked() ([]byte, error) {
-	file := append([]byte(nil), make([]byte, headBytes)...)
+	file := append([]byte(nil), make([]byte, headBytes)...) // finishFile fills the head
 	for rest := g.Groups; len(rest) > 0; {
 		n := countFitting(rest)
 		chunk, err := g.encodeChunk(rest[:n])
