@@ -17,7 +17,7 @@ func TestPages(t *testing.T) {
 	}
 	for _, p := range []struct{ page, word, before, next, seen string }{
 		{page: "README.md", word: "printf", seen: `(?m)^one\ntwo$`},
-		{page: "README.md", word: "curl", seen: `"paid": ?12.5`},
+		{page: "README.md", word: "curl", seen: `paid\\": ?12.5`},
 		{page: "docs/policies.md", word: "policy create", before: "malachi topic create orders", seen: `(?m)^retention_max_age +3d`},
 		{page: "docs/groups.md", word: "topic create", next: "echo hello | malachi produce orders; until grep -q ^hello ../printed.out; do sleep 0.1; done; kill -INT %2; wait %2", seen: `(?m)^hello$`},
 		{page: "docs/groups.md", word: "Poll", before: "malachi topic create orders; " + header, seen: `"member"`},
