@@ -712,7 +712,7 @@ type CommitRequest struct {
 	Group  string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	Member string                 `protobuf:"bytes,3,opt,name=member,proto3" json:"member,omitempty"`
 	Cursor string                 `protobuf:"bytes,4,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	// What of the page behind the cursor is worked off, too.
+	// The processed records of the page after the cursor.
 	// An offset beyond the end of its range fails with BEYOND_END.
 	Delivered []*Delivered `protobuf:"bytes,5,rep,name=delivered,proto3" json:"delivered,omitempty"`
 	// Optional: the cursor returned with the page that `delivered` refers to. With it, the broker can check the

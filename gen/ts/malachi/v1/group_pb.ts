@@ -425,7 +425,7 @@ export type CommitRequest = Message<"malachi.v1.CommitRequest"> & {
   cursor: string;
 
   /**
-   * What of the page behind the cursor is worked off, too.
+   * The processed records of the page after the cursor.
    * An offset beyond the end of its range fails with BEYOND_END.
    *
    * @generated from field: repeated malachi.v1.Delivered delivered = 5;
