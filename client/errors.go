@@ -223,10 +223,10 @@ func (e *Error) Temporary() bool {
 }
 
 // backoff is the wait between attempts.
-type backoff struct{ pause.Growing }
+type backoff struct{ pause.Backoff }
 
 func (c *Client) backoff() backoff {
-	return backoff{pause.Growing{First: c.cfg.MinBackoff, Most: c.cfg.MaxBackoff}}
+	return backoff{pause.Backoff{First: c.cfg.MinBackoff, Most: c.cfg.MaxBackoff}}
 }
 
 // wait sleeps before the next attempt, at least as long as the server asked, up to the deadline at most. It reports whether there

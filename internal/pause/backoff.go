@@ -1,68 +1,26 @@
 package pause
 
 import (
-	"cmp"
-	"sync"
+	"math/rand/v2"
 	"time"
 )
 
-// TellAgain is between two warnings of the same kind.
-const TellAgain = time.Minute
-
-// Backoff is a pause that doubles with each failure. Its methods are safe for concurrent use.
+// Backoff is an exponential retry schedule: the delay starts at First and doubles up to Most. Next and Reset are not safe for concurrent use.
 type Backoff struct {
-	First, Last time.Duration // the shortest pause and the longest; default 1 s and 1 min
-
-	mu    sync.Mutex
-	until time.Time
-	pause time.Duration
-	why   error
+	First, Most time.Duration
+	last        time.Duration
 }
 
-// Failed begins a pause, and keeps why.
-func (b *Backoff) Failed(now time.Time, err error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.pause = min(max(2*b.pause, cmp.Or(b.First, time.Second)), cmp.Or(b.Last, time.Minute))
-	b.until, b.why = now.Add(b.pause), err
+// After returns the delay that follows previous, without jitter. Pass 0 for the first retry. It does not change b, so one schedule can serve many peers.
+func (b *Backoff) After(previous time.Duration) time.Duration {
+	return min(max(2*previous, b.First), b.Most)
 }
 
-// Worked ends the pause.
-func (b *Backoff) Worked() {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.pause, b.until, b.why = 0, time.Time{}, nil
+// Next advances the schedule and returns the next delay. Up to half of it is random, so that callers do not retry in lockstep.
+func (b *Backoff) Next() time.Duration {
+	b.last = b.After(b.last)
+	return b.last/2 + rand.N(b.last/2+1)
 }
 
-// After is Failed or Worked.
-func (b *Backoff) After(now time.Time, err error) {
-	if err != nil {
-		b.Failed(now, err)
-	} else {
-		b.Worked()
-	}
-}
-
-// Told keeps why something failed that is no reason to wait.
-func (b *Backoff) Told(err error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.why = err
-}
-
-// Waits reports whether a pause lasts. Of a nil Backoff none does.
-func (b *Backoff) Waits(now time.Time) bool {
-	if b == nil {
-		return false
-	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return now.Before(b.until)
-}
-
-// Why is the last failure, or nil if something has worked since.
-func (b *Backoff) Why() error {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.why
-}
+// Reset restarts the schedule at First.
+func (b *Backoff) Reset() { b.last = 0 }

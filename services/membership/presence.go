@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -201,7 +202,9 @@ func (p *Presence) note(id storage.BrokerID, began time.Time, err error) {
 		a.unanswered, a.heard, a.pause, a.next = time.Time{}, now, 0, now.Add(askAgain)
 	case now.Sub(began) > 2*askPatience: // this process stood still, and says nothing about the other
 	default:
-		a.unanswered, a.pause = began, min(max(2*a.pause, firstPause), longestPause)
+		backoff := pause.Backoff{First: firstPause, Most: longestPause}
+		a.unanswered = began
+		a.pause = backoff.After(a.pause)
 		a.next = began.Add(a.pause) // one that never answers is asked as often as one that refuses
 	}
 }

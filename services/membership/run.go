@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -82,7 +83,8 @@ func (m *Membership) rejoin(ctx context.Context, asked map[string]attempt, lastS
 		}
 		done++
 		err := m.join(ctx, t, there)
-		a.delay = min(max(2*a.delay, m.cfg.Rejoin), m.longestDelay(len(targets)))
+		backoff := pause.Backoff{First: m.cfg.Rejoin, Most: m.longestDelay(len(targets))}
+		a.delay = backoff.After(a.delay)
 		if err == nil {
 			a.delay = m.cfg.Rejoin
 		} else {

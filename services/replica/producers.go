@@ -97,7 +97,8 @@ func (p *primary) explainHold() string {
 func (p *primary) begin(ctx context.Context) {
 	warnAt := p.s.deps.Now().Add(p.s.cfg.ProduceDeadline)
 	table, err := p.s.tableBefore(ctx, p)
-	for wait := firstPause; err != nil && ctx.Err() == nil; wait = min(2*wait, tablePause) {
+	backoff := pause.Backoff{First: firstPause, Most: tablePause}
+	for wait := backoff.First; err != nil && ctx.Err() == nil; wait = backoff.After(wait) {
 		p.mu.Lock()
 		p.untold = err
 		p.mu.Unlock()

@@ -240,10 +240,11 @@ func (sh *shipper) rest(feeds []*feed) {
 	if sh.resting {
 		return
 	}
-	sh.pause = min(max(firstPause, 2*sh.pause), longestPause)
-	pause := sh.pause
+	backoff := pause.Backoff{First: firstPause, Most: longestPause}
+	sh.pause = backoff.After(sh.pause)
+	delay := sh.pause
 	sh.resting = sh.s.work.start(func(ctx context.Context) {
-		t := time.NewTimer(pause)
+		t := time.NewTimer(delay)
 		defer t.Stop()
 		select {
 		case <-t.C:

@@ -70,7 +70,7 @@ func (s *tails) grown(id storage.SegmentID, at storage.Offset) bool {
 // keepAsking asks as long as somebody waits when an answer comes.
 func (s *tails) keepAsking(ctx context.Context, seg *metadata.Segment, t *tail) {
 	beyond, wait := storage.End(0), time.Duration(0) // the first answer is to say how far it is
-	rest := pause.Growing{First: firstTailPause, Most: tailPause}
+	rest := pause.Backoff{First: firstTailPause, Most: tailPause}
 	for {
 		end, err := s.ask(ctx, seg, beyond, wait)
 		if !s.answered(ctx, seg.ID, t, end, err) {
@@ -78,7 +78,7 @@ func (s *tails) keepAsking(ctx context.Context, seg *metadata.Segment, t *tail) 
 		}
 		beyond, wait = end, tailEvery
 		if err == nil {
-			rest = pause.Growing{First: firstTailPause, Most: tailPause}
+			rest.Reset()
 			continue
 		}
 		beyond, wait = 0, 0

@@ -153,7 +153,7 @@ func ask[Resp any](ctx context.Context, c *cluster, most time.Duration, op strin
 		return none, errUnknown
 	}
 	deadline := time.Now().Add(min(most, patience))
-	wait := pause.Growing{First: 50 * time.Millisecond, Most: time.Second}
+	wait := pause.Backoff{First: 50 * time.Millisecond, Most: time.Second}
 	for silent := 0; ; {
 		bounded, cancel := context.WithTimeout(ctx, most)
 		resp, err := call(bounded)

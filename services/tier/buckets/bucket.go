@@ -22,14 +22,14 @@ type Bucket struct {
 	URL  string // of where it lies
 	Cold *coldread.Reader
 	// Writes, Looks and Left wait after failures: of uploads and of what is cluster-wide; of looks at objects whose copies are to go; of telling it about topics that have left it.
-	Writes, Looks, Left pause.Backoff
+	Writes, Looks, Left pause.Breaker
 	// Reads keeps why the last read failed. Nobody waits for it.
-	Reads pause.Backoff
+	Reads pause.Breaker
 	// Explained are the ranges that a restore from here knows.
 	Explained Explained
 
 	opened  Opened
-	silence pause.Backoff // of Hasty
+	silence pause.Breaker // of Hasty
 	asked   atomic.Int64  // when its folder was looked at, until that ends; else 0
 }
 

@@ -195,7 +195,7 @@ func (bs *Buckets) make(ctx context.Context, at root.Place) (*Bucket, error) {
 		return nil, errors.Join(err, o.Close())
 	}
 	held := claim.Hold(o, bs.Cluster, claim.OnRecord(bs.deps.ControlPlane, url), claim.Patience, time.Now)
-	b := &Bucket{Bucket: held, URL: url, Cold: r, opened: o, silence: pause.Backoff{First: openAgain, Last: openAgain}}
+	b := &Bucket{Bucket: held, URL: url, Cold: r, opened: o, silence: pause.Breaker{First: openAgain, Last: openAgain}}
 	bs.mu.Lock()
 	closed := bs.closed
 	if !closed {

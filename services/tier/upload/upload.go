@@ -74,7 +74,7 @@ func New(deps Deps) *Service {
 		deps: deps, log: deps.Logger, topics: deps.Topics, buckets: deps.Buckets, pace: pace{appended: deps.Disk.Appended, room: deps.Disk.Room, now: time.Now},
 		queue: queue{
 			wanted: map[storage.TopicUID][]job{}, since: map[storage.SegmentID]time.Time{}, busy: map[storage.SegmentID]*buckets.Bucket{}, refused: map[storage.TopicUID]time.Time{},
-			rotten: map[storage.SegmentID]*pause.Backoff{}, freed: make(chan struct{}, 1),
+			rotten: map[storage.SegmentID]*pause.Breaker{}, freed: make(chan struct{}, 1),
 		},
 	}
 }
@@ -263,7 +263,7 @@ type queue struct {
 	mu      sync.Mutex
 	busy    map[storage.SegmentID]*buckets.Bucket
 	refused map[storage.TopicUID]time.Time       // until when those wait whose objects the store does not take as they are
-	rotten  map[storage.SegmentID]*pause.Backoff // of copies that did not verify
+	rotten  map[storage.SegmentID]*pause.Breaker // of copies that did not verify
 	freed   chan struct{}                        // an upload has ended
 }
 
@@ -313,7 +313,7 @@ func (u *queue) setBack(id storage.SegmentID, now time.Time, err error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if u.rotten[id] == nil {
-		u.rotten[id] = &pause.Backoff{First: rottenFirst, Last: rottenLast}
+		u.rotten[id] = &pause.Breaker{First: rottenFirst, Last: rottenLast}
 	}
 	u.rotten[id].Failed(now, err)
 }

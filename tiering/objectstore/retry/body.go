@@ -73,7 +73,7 @@ type body struct {
 	stream    *stream
 	left      time.Duration // that reads of this stream may still take
 	failed    int
-	pauses    pause.Growing
+	pauses    pause.Backoff
 	whole     bool // compare with the store's checksum
 	crc       uint32
 	err       error // sticks

@@ -134,8 +134,8 @@ func (b *Bucket) do(ctx context.Context, c call, attempt func(ctx context.Contex
 }
 
 // pauses are the waits between attempts.
-func (b *Bucket) pauses() pause.Growing {
-	return pause.Growing{First: b.cfg.FirstPause, Most: b.cfg.MaxPause}
+func (b *Bucket) pauses() pause.Backoff {
+	return pause.Backoff{First: b.cfg.FirstPause, Most: b.cfg.MaxPause}
 }
 
 // errExists is err's text without its kind: that it exists must not be seen in what says the opposite.
