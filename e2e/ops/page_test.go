@@ -1,4 +1,4 @@
-// Package ops runs the commands of docs/operations.md as a reader would.
+// Package ops runs the commands in the manual as a reader would.
 package ops
 
 import (
@@ -42,23 +42,53 @@ func blocksOf(page string) (out []block) {
 	return out
 }
 
-// seen is what a reader looks for in what the commands of a section print.
-var seen = map[string][]string{
-	"Start a cluster of three":                      {`stored 1 record`, `(?m)^root +\w+ +\w+,\w+,\w+ `},
-	"Add a broker":                                  {`(?m)^\w+ +1 +active +yes .*:4440 `},
-	"Replace a broker":                              {`has left the cluster`, `was removed from its cluster, as ordered: it has ended`},
-	"Move a broker to another machine":              {`(?m)^\w+ +2 +active +yes .*:4540 `},
-	"Restart or upgrade one broker after the other": {`(ok\n){4}`},
-	"A broker that has lost its disk":               {` gone for `, `(?m)^\w+ +\d+ +decommissioning +gone for `},
-	"Remove brokers":                                {`has left the cluster`},
-	"A lost majority":                               {`exit code 6`, `none answers this broker`, `(given up: .*\n.*){2}`, `(?m)^recovered`, `(?m)^third`},
-	"Go down to one broker":                         {`(?m)^root +\S+ +\w+ +- `},
+// procedures lists the sections to run, in order, with patterns that their output must match.
+var procedures = []struct {
+	section string
+	want    []string
+}{
+	{"Bootstrap a cluster", []string{`stored 1 record`, `(?m)^root +\w+ +\w+,\w+,\w+ `}},
+	{"Add a broker", []string{`(?m)^\w+ +1 +active +yes .*:4440 `}},
+	{"Replace a broker", []string{`has left the cluster`, `was removed from its cluster, as ordered: it has ended`}},
+	{"Move a broker to another machine", []string{`(?m)^\w+ +2 +active +yes .*:4540 `}},
+	{"Rolling restart", []string{`(ok\n){4}`}},
+	{"Restart after a long outage", nil},
+	{"Lost disk", []string{` gone for `, `(?m)^\w+ +\d+ +decommissioning +gone for `}},
+	{"Remove brokers", []string{`has left the cluster`}},
+	{"Scale a topic", nil},
+	{"Lost quorum", []string{`exit code 6`, `none answers this broker`, `(given up: .*\n.*){2}`, `(?m)^recovered`, `(?m)^third`}},
+	{"Shrink to one broker", []string{`(?m)^root +\S+ +\w+ +- `}},
+}
+
+// procedureBlocks returns the shell blocks of page in the order of procedures.
+func procedureBlocks(t *testing.T, page string) (blocks []block) {
+	t.Helper()
+	bySection := map[string][]block{}
+	for _, b := range blocksOf(page) {
+		bySection[b.section] = append(bySection[b.section], b)
+	}
+	delete(bySection, "Restore from a bucket") // needs no cluster; see pages_test.go
+	for _, p := range procedures {
+		if len(bySection[p.section]) == 0 {
+			t.Fatalf("section %q has no commands", p.section)
+		}
+		blocks = append(blocks, bySection[p.section]...)
+		delete(bySection, p.section)
+	}
+	for section := range bySection {
+		t.Errorf("section %q is missing from procedures", section)
+	}
+	return blocks
 }
 
 func TestPage(t *testing.T) {
-	raw, err := os.ReadFile("../../docs/operations.md")
-	if err != nil {
-		t.Fatal(err)
+	var raw []byte
+	for _, name := range []string{"operations.md", "disaster-recovery.md"} {
+		text, err := os.ReadFile("../../docs/" + name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		raw = append(raw, text...)
 	}
 	dir := t.TempDir()
 	if out, err := exec.Command("go", "build", "-o", filepath.Join(dir, "bin", "malachi"), "github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {
@@ -68,7 +98,7 @@ func TestPage(t *testing.T) {
 	if runtime.GOOS == "linux" { // all of 127/8 is loopback there: two runs on one machine take no port from each other, nor from `make run`
 		page = strings.ReplaceAll(page, "127.0.0.1", fmt.Sprintf("127.%d.%d.1", 1+os.Getpid()>>8&0x7f, os.Getpid()&0xff))
 	}
-	blocks := blocksOf(page)
+	blocks := procedureBlocks(t, page)
 	var script strings.Builder
 	for i, b := range blocks { // one shell for all: what a block defines is there in the next
 		fmt.Fprintf(&script, "exec > %s/%d.out 2>&1\n%s\n", dir, i, b.commands)
@@ -82,8 +112,9 @@ func TestPage(t *testing.T) {
 		}
 		printed[b.section] += string(out)
 	}
-	for section, patterns := range seen {
-		for _, p := range patterns {
+	for _, procedure := range procedures {
+		section := procedure.section
+		for _, p := range procedure.want {
 			if !regexp.MustCompile(p).MatchString(printed[section]) {
 				t.Errorf("section %q does not print %s, but:\n%s", section, p, printed[section])
 			}
@@ -96,7 +127,7 @@ var variable = regexp.MustCompile(`…|\[…\]|\b[NMQAB]\b|\bID\b|"zone"`)
 
 // TestMessages looks up every message that the tables explain in the source: who changes one is sent to the page.
 func TestMessages(t *testing.T) {
-	page, err := os.ReadFile("../../docs/operations.md")
+	page, err := os.ReadFile("../../docs/troubleshooting.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -115,7 +146,7 @@ func TestMessages(t *testing.T) {
 		}
 	}
 	looked := 0
-	_, tables, _ := strings.Cut(string(page), "### Exit code 78")
+	_, tables, _ := strings.Cut(string(page), "## Exit code 78")
 	for line := range strings.Lines(tables) {
 		if !strings.HasPrefix(line, "| `") {
 			continue

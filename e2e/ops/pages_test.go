@@ -19,9 +19,9 @@ func TestPages(t *testing.T) {
 		{page: "README.md", word: "printf", seen: `(?m)^one\ntwo$`},
 		{page: "README.md", word: "curl", seen: `paid\\": ?12.5`},
 		{page: "docs/policies.md", word: "policy create", before: "malachi topic create orders", seen: `(?m)^retention_max_age +3d`},
-		{page: "docs/groups.md", word: "topic create", next: "echo hello | malachi produce orders; until grep -q ^hello ../printed.out; do sleep 0.1; done; kill -INT %2; wait %2", seen: `(?m)^hello$`},
-		{page: "docs/groups.md", word: "Poll", before: "malachi topic create orders; " + header, seen: `"member"`},
-		{page: "docs/tiering.md", word: "flush", before: "malachi topic create clicks; echo hello | malachi produce clicks", seen: `(?m)^hello$`},
+		{page: "docs/consuming.md", word: "topic create", next: "echo hello | malachi produce orders; until grep -q ^hello ../printed.out; do sleep 0.1; done; kill -INT %2; wait %2", seen: `(?m)^hello$`},
+		{page: "docs/consuming.md", word: "Poll", before: "malachi topic create orders; " + header, seen: `"member"`},
+		{page: "docs/disaster-recovery.md", word: "flush", before: "malachi topic create clicks; echo hello | malachi produce clicks", seen: `(?m)^hello$`},
 		{page: "docs/security.md", word: "openssl", next: "printf 'data: here\\nadvertise: broker1\\nbootstrap: true\\n' | cat - printed.yaml > s.yaml; malachi server --config s.yaml --check", seen: `is valid`},
 	} {
 		t.Run(p.page+" "+p.word, func(t *testing.T) {
