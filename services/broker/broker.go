@@ -32,6 +32,7 @@ import (
 	"github.com/malachilog/malachi/services/replica"
 	"github.com/malachilog/malachi/services/replica/heal"
 	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/services/router"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/services/tier"
@@ -59,7 +60,7 @@ type Broker struct {
 	cp        *controlplane.ControlPlane
 	replicas  *replica.Service
 	copies    *heal.Copies
-	router    *replica.Router
+	router    *router.Router
 	coord     *coordinator.Coordinator
 	tier      *tier.Service
 	founding  *founding.Service
@@ -245,7 +246,9 @@ func (b *Broker) compose(context.Context) error {
 		ControlPlane: b.cp, Brokers: b.brokers, Absent: b.absent, Peers: b.net.peers, Copies: b.copies, Local: b.replicas, Store: b.store, Logger: b.log, Replicas: b.way,
 		Farewell: b.tier.Manifests.Farewell, CheckObject: b.tier.Audit.Spares,
 	})
-	b.router = replica.NewRouter(b.replicas, replica.RouterDeps{Cold: b.tier.Buckets, Away: b.isImpaired, Damaged: b.coord.Damaged})
+	b.router = router.New(router.Config{Self: b.self, Boot: b.boot}, router.Deps{
+		Local: b.replicas, Store: b.store, Peers: b.net.peers, Cold: b.tier.Buckets, Impaired: b.isImpaired, Damaged: b.coord.Damaged, AskPass: b.coord.AskPass,
+	})
 	traceWrite, traceRead := b.telemetry.Traces()
 	pages := fetch.New(fetch.Deps{
 		Self: b.self, Topics: b.cp, Replicas: b.router, API: b.apiOf, Servers: b.servers, Blocked: b.coord.Blocked, Closing: b.closing, Observe: b.telemetry.Fetched, Trace: traceRead,

@@ -41,6 +41,7 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	loops.Go(func() error { return b.coord.Run(loopsCtx) })
 	loops.Go(func() error { return b.cp.Run(loopsCtx) })
 	loops.Go(func() error { return b.replicas.Run(loopsCtx) })
+	loops.Go(func() error { b.router.Run(loopsCtx); return nil })
 	loops.Go(func() error { return b.refresh(loopsCtx) })
 	loops.Go(func() error { return b.retire(loopsCtx) })
 	loops.Go(func() error { b.monitorHealth(loopsCtx); return nil })

@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/replica"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
@@ -77,7 +77,7 @@ type drop struct {
 	seg     storage.SegmentID
 	names   map[string]string // by key
 	settled bool
-	done    func(replica.Appended, error)
+	done    func(wire.Appended, error)
 }
 
 func (s *sea) EnsureHead(ctx context.Context, uid storage.TopicUID, id storage.RangeID) (*metadata.Segment, error) {
@@ -95,7 +95,7 @@ func (s *sea) EnsureHead(ctx context.Context, uid storage.TopicUID, id storage.R
 	return s.roll(id), ctx.Err()
 }
 
-func (s *sea) Append(seg *metadata.Segment, b []byte, done func(replica.Appended, error)) error {
+func (s *sea) Append(seg *metadata.Segment, b []byte, done func(wire.Appended, error)) error {
 	d := &drop{seg: seg.ID, names: map[string]string{}, done: done}
 	var records batch.Decoder
 	if _, err := records.Open(b); err != nil {
@@ -108,7 +108,7 @@ func (s *sea) Append(seg *metadata.Segment, b []byte, done func(replica.Appended
 	if seg.Primary() != self { // it comes there when it comes
 		later(s.while(30), func() {
 			if err := s.take(d); err != nil {
-				done(replica.Appended{}, err)
+				done(wire.Appended{}, err)
 			}
 		})
 		return nil
@@ -139,7 +139,7 @@ func (s *sea) settle(last *drop) {
 	for _, d := range s.log {
 		if d.seg == last.seg && !d.settled {
 			d.settled = true
-			d.done(replica.Appended{AppendTime: 1}, nil)
+			d.done(wire.Appended{AppendTime: 1}, nil)
 		}
 		if d == last {
 			return
@@ -164,7 +164,7 @@ func (s *sea) storm() {
 	}
 	s.log = slices.DeleteFunc(s.log, func(d *drop) bool {
 		if d.seg == old && !d.settled {
-			d.done(replica.Appended{}, storage.ErrFenced)
+			d.done(wire.Appended{}, storage.ErrFenced)
 			return true
 		}
 		return false

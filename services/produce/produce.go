@@ -18,7 +18,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/replica"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
@@ -46,7 +46,7 @@ type Heads interface {
 
 // Router appends at the primary of a segment, wherever that is. A refusal, with nothing appended, is returned or comes by done.
 type Router interface {
-	Append(seg *metadata.Segment, b []byte, done func(replica.Appended, error)) error
+	Append(seg *metadata.Segment, b []byte, done func(wire.Appended, error)) error
 }
 
 // Deps are the service's collaborators.

@@ -16,7 +16,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/replica"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -187,11 +187,11 @@ func (w *world) EnsureHead(ctx context.Context, _ storage.TopicUID, id storage.R
 	return w.roll(id), nil
 }
 
-func (w *world) Append(seg *metadata.Segment, b []byte, done func(replica.Appended, error)) error {
+func (w *world) Append(seg *metadata.Segment, b []byte, done func(wire.Appended, error)) error {
 	w.mu.Lock()
 	name := w.names[string(b)]
 	w.mu.Unlock()
-	a := appending{seg: seg, name: name, done: func(err error) { done(replica.Appended{AppendTime: 5}, err) }}
+	a := appending{seg: seg, name: name, done: func(err error) { done(wire.Appended{AppendTime: 5}, err) }}
 	if err := w.append(a); err != nil {
 		return err
 	}
@@ -678,7 +678,7 @@ type knows struct {
 	later bool // it refuses by done
 }
 
-func (k *knows) Append(_ *metadata.Segment, b []byte, done func(replica.Appended, error)) error {
+func (k *knows) Append(_ *metadata.Segment, b []byte, done func(wire.Appended, error)) error {
 	h, err := batch.Verify(b)
 	if err != nil {
 		return err
@@ -688,13 +688,13 @@ func (k *knows) Append(_ *metadata.Segment, b []byte, done func(replica.Appended
 		if !k.later {
 			return storage.ErrResplit
 		}
-		done(replica.Appended{}, storage.ErrResplit)
+		done(wire.Appended{}, storage.ErrResplit)
 	case producers.Duplicate:
-		done(replica.Appended{AppendTime: at.AppendTime, Duplicate: true}, nil)
+		done(wire.Appended{AppendTime: at.AppendTime, Duplicate: true}, nil)
 	default:
 		k.took = append(k.took, h)
 		k.table.Note(storage.RangeID{}, &h)
-		done(replica.Appended{AppendTime: 9}, nil)
+		done(wire.Appended{AppendTime: 9}, nil)
 	}
 	return nil
 }

@@ -9,7 +9,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/replica"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -169,7 +169,7 @@ func (c *call) hand(ctx context.Context, r *metadata.Range, head *metadata.Segme
 		c.sendAgain(w)
 		return nil
 	}
-	err := c.s.deps.Router.Append(head, w.data, func(a replica.Appended, err error) { c.tell(answer{w, a.AppendTime, a.Duplicate, err}) })
+	err := c.s.deps.Router.Append(head, w.data, func(a wire.Appended, err error) { c.tell(answer{w, a.AppendTime, a.Duplicate, err}) })
 	if err == nil {
 		c.sent(w, r)
 	}

@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/services/router"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -43,15 +44,16 @@ type cluster struct {
 // node is one of them. While it is cut, calls to it find nobody.
 type node struct {
 	*Service
-	id    storage.BrokerID
-	fs    *memfs.FS
-	disk  *faultfs.FS                   // over fs
-	hang  atomic.Pointer[chan struct{}] // while set, its disk reserves no room until that is closed
-	late  atomic.Pointer[chan struct{}] // the same for writes to segment files
-	store *rangelog.Store
-	addr  string
-	gate  sync.RWMutex // held exclusively while calls to it hang
-	stop  func()
+	router *router.Router
+	id     storage.BrokerID
+	fs     *memfs.FS
+	disk   *faultfs.FS                   // over fs
+	hang   atomic.Pointer[chan struct{}] // while set, its disk reserves no room until that is closed
+	late   atomic.Pointer[chan struct{}] // the same for writes to segment files
+	store  *rangelog.Store
+	addr   string
+	gate   sync.RWMutex // held exclusively while calls to it hang
+	stop   func()
 }
 
 func newCluster(t *testing.T, n int, cfg Config) *cluster {
@@ -125,6 +127,10 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 		}
 	}
 	b.Service = New(cfg, deps)
+	b.router = router.New(router.Config{Self: b.id, Boot: boot, ProduceDeadline: cfg.ProduceDeadline}, router.Deps{
+		Local: b.Service, Store: store, Peers: peers, AskPass: deps.AskPass,
+		Impaired: func(storage.BrokerID) bool { return false }, Damaged: func(storage.SegmentID) {},
+	})
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -141,6 +147,7 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 	var all sync.WaitGroup
 	all.Go(func() { _ = server.Serve(l) })
 	all.Go(func() { _ = b.Run(ctx) })
+	all.Go(func() { b.router.Run(ctx) })
 	storeCtx, stopStore := context.WithCancel(context.Background())
 	stored := make(chan error, 1)
 	go func() { stored <- store.Run(storeCtx) }()
@@ -173,12 +180,8 @@ func (c *cluster) open(q int, set ...storage.BrokerID) *metadata.Segment {
 	return metadata.Segment{ID: id, State: metadata.SegmentOpen, Replicas: set, Quorum: uint8(q)}.With(metadata.Details{PrimaryBoot: 1, Header: o.Header})
 }
 
-func (b *node) router() *Router {
-	return NewRouter(b.Service, RouterDeps{Away: func(storage.BrokerID) bool { return false }, Damaged: func(storage.SegmentID) {}})
-}
-
 type outcome struct {
-	a   Appended
+	a   wire.Appended
 	err error
 }
 
@@ -201,13 +204,13 @@ func (c *cluster) send(from *node, seg *metadata.Segment, value string) <-chan o
 	c.t.Helper()
 	raw := c.batch(value)
 	done := make(chan outcome, 1)
-	if err := from.router().Append(seg, raw, func(a Appended, err error) { done <- outcome{a, err} }); err != nil {
+	if err := from.router.Append(seg, raw, func(a wire.Appended, err error) { done <- outcome{a, err} }); err != nil {
 		done <- outcome{err: err}
 	}
 	return done
 }
 
-func (c *cluster) must(from *node, seg *metadata.Segment, value string) Appended {
+func (c *cluster) must(from *node, seg *metadata.Segment, value string) wire.Appended {
 	c.t.Helper()
 	o := <-c.send(from, seg, value)
 	if o.err != nil {
@@ -264,7 +267,7 @@ func TestQuorumAcks(t *testing.T) {
 	if end, err := p.Committed(id); err != nil || end != 21 {
 		t.Fatalf("committed %d, %v", end, err)
 	}
-	got, limit, err := p.router().Read(t.Context(), seg, 21, 1<<20, nil)
+	got, limit, err := p.router.Read(t.Context(), seg, 21, 1<<20, nil)
 	if err != nil || len(got) > 0 || limit != 21 {
 		t.Errorf("an uncommitted record is read: %d batches below %d, %v", len(got), limit, err)
 	}
@@ -464,7 +467,7 @@ func TestContact(t *testing.T) {
 	p, f, g := c.brokers[0], c.brokers[1], c.brokers[2]
 	seg := c.open(2, 1, 2, 3)
 	c.must(p, seg, "one")
-	if end, err := f.router().Latest(t.Context(), seg); err != nil || end != 1 {
+	if end, err := f.router.Latest(t.Context(), seg); err != nil || end != 1 {
 		t.Fatal(end, err)
 	}
 	for _, b := range []*node{f, g} {
@@ -529,7 +532,7 @@ func TestExtend(t *testing.T) {
 	sealed := *seg
 	sealed.State, sealed.End = metadata.SegmentSealed, want.End
 	p.stop()
-	got, limit, err := f.router().Read(t.Context(), &sealed, 0, 1<<20, nil)
+	got, limit, err := f.router.Read(t.Context(), &sealed, 0, 1<<20, nil)
 	if err != nil || limit != want.End || len(got) != 50 {
 		t.Errorf("%d batches below %d, %v", len(got), limit, err)
 	}
@@ -580,10 +583,10 @@ func TestNewDiskAnswersForNobodyElse(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if end, err := c.brokers[1].router().Latest(t.Context(), seg); !errors.Is(err, storage.ErrUnavailable) {
+	if end, err := c.brokers[1].router.Latest(t.Context(), seg); !errors.Is(err, storage.ErrUnavailable) {
 		t.Errorf("the lost replica ends at %d: %v", end, err)
 	}
-	if _, end, err := c.brokers[1].router().Read(t.Context(), seg, 0, 1<<20, nil); !errors.Is(err, storage.ErrUnavailable) {
+	if _, end, err := c.brokers[1].router.Read(t.Context(), seg, 0, 1<<20, nil); !errors.Is(err, storage.ErrUnavailable) {
 		t.Errorf("the lost replica is read up to %d: %v", end, err)
 	}
 	if vote, err := lost.Fence(t.Context(), seg.ID, seg.Header()); !errors.Is(err, storage.ErrUnavailable) {
@@ -613,7 +616,7 @@ func TestPrimaryThatStartsIsNoPrimary(t *testing.T) {
 	if !errors.Is(o.err, storage.ErrStaleRoute) || errors.Is(o.err, storage.ErrOutcomeUnknown) {
 		t.Errorf("a batch for a broker that starts: %v", o.err)
 	}
-	_, _, err = c.brokers[1].router().Read(t.Context(), seg, 0, 1<<20, nil)
+	_, _, err = c.brokers[1].router.Read(t.Context(), seg, 0, 1<<20, nil)
 	var ce *connect.Error
 	if !errors.Is(err, storage.ErrUnavailable) || errors.As(err, &ce) {
 		t.Errorf("a read from a broker that starts: %v", err)

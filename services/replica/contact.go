@@ -43,7 +43,7 @@ func (s *Service) Contact(ctx context.Context, id storage.SegmentID) error {
 	}
 	r := p.contact.next
 	if !p.contact.running {
-		p.contact.running = s.work.start(p.ask)
+		p.contact.running = s.work.Start(p.ask)
 	}
 	p.mu.Unlock()
 	select {
@@ -87,7 +87,7 @@ func (p *primary) askAll(ctx context.Context) error {
 	}
 	answers := make(chan bool, len(p.feeds))
 	for _, f := range p.feeds {
-		if !p.s.work.start(func(context.Context) {
+		if !p.s.work.Start(func(context.Context) {
 			a, err := f.to.call(ctx, &intrav1.ShipRequest{From: uint64(p.s.cfg.Self), Boot: uint64(p.s.cfg.Boot), Appends: []*intrav1.SegmentAppend{{Segment: rpc.SegmentKey(p.id)}}})
 			answers <- err == nil && a[0].GetRefusal() == intrav1.Refusal_REFUSAL_UNSPECIFIED
 		}) {

@@ -9,6 +9,7 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/router"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -31,12 +32,12 @@ func TestStuckSegmentHoldsUpNoOther(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	c, stuck, well := stuckAndWell(t)
 	var first <-chan outcome
-	for n := range 3 * forwardFlight {
+	for n := range 3 * router.MaxForwardsInFlight {
 		out := (&stream{storage.ProducerID{9, byte(n)}, []string{"k"}}).send(c, 3, stuck, 1)
 		if n == 0 {
 			first = out
 		}
-		if n < forwardFlight { // each in a request of its own
+		if n < router.MaxForwardsInFlight { // each in a request of its own
 			c.until("the primary has it", func() bool {
 				info, err := c.brokers[0].store.Info(stuck.ID)
 				return err == nil && info.End == storage.End(n+1)

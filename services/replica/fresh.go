@@ -62,8 +62,8 @@ func (f *fresh) read(from storage.Offset, limit storage.End, maxBytes int) (out 
 	return out
 }
 
-// readCommitted returns committed batches of a segment that is served here, from memory or its file, and the committed end.
-func (s *Service) readCommitted(id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, storage.End, error) {
+// ReadCommitted returns committed batches of a segment that is served here, from memory or its file, and the committed end.
+func (s *Service) ReadCommitted(id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, storage.End, error) {
 	committed, err := s.Committed(id)
 	if err != nil {
 		return nil, 0, err

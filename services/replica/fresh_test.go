@@ -27,7 +27,7 @@ func TestTailNeedsNoFile(t *testing.T) {
 		for _, b := range c.brokers {
 			n := storage.Offset(0)
 			for n < 10 {
-				got, end, err := b.router().Read(t.Context(), seg, n, 1<<20, nil)
+				got, end, err := b.router.Read(t.Context(), seg, n, 1<<20, nil)
 				if err != nil || len(got) == 0 || got[0].Header.Base != n || end != 10 {
 					t.Fatalf("%s, broker %d at %d: %d batches below %d, %v", what, b.id, n, len(got), end, err)
 				}

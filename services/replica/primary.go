@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -50,24 +51,17 @@ type primary struct {
 	// drained until: a pass asked to stop accepting. It lapses by itself if no fence follows.
 	drained time.Time
 	idle    chan struct{} // closed when inflight falls to 0 during a drain
-	// table knows the producers of the range: nil until it was read. Appends are held meanwhile, and go on in order. See producers.go.
-	table       *producers.Table
-	sinceTable  int64 // bytes since it was written into the segment
-	holding     bool
-	held        []held
-	heldBytes   int64
-	untold      error  // why the table is not read yet
-	giveUpTable func() // while holding
+	dedup   dedupState
 	// Since when the own disk has made no progress with what was queued to it, and since when it refuses. Zero: all is well.
 	behind, refusing time.Time
 }
 
 // waiter is an append that waits for its quorum.
 type waiter struct {
-	a     Appended
+	a     wire.Appended
 	size  int64
 	since time.Time
-	done  func(Appended, error)
+	done  func(wire.Appended, error)
 }
 
 // fullPatience is how long a primary whose disk is full serves a segment before it asks for a pass. Where every broker's disk is full, passes help nothing, and
@@ -87,6 +81,7 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 	p := &primary{
 		s: s, id: h.ID, slice: h.Slice, base: h.Base, opened: now, clock: max(storage.Time(now.UnixNano()), h.CreateTime), machine: machine,
 		quorum: o.Quorum, last: h.CreateTime, bytes: int64(len(o.Header)), meter: newMeter(h.Slice),
+		dedup: dedupState{brokerInflight: &s.inflight},
 	}
 	for _, b := range o.Set {
 		if b != s.cfg.Self {
@@ -94,7 +89,7 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 		}
 	}
 	if s.deps.Topic == nil || h.ID.Seq == 0 && len(h.Lineage) == 0 {
-		p.table = producers.NewTable() // nobody has written yet
+		p.dedup.table = producers.NewTable() // nobody has written yet
 	}
 	return p
 }
@@ -107,7 +102,7 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 // A returned error means that nothing was appended, and done may be called with the same ones: storage.ErrStaleRoute (not served here; look the route up again),
 // ErrFenced, ErrSealed, ErrOverloaded, ErrDiskFull, ErrStorageFailed, ErrStaleSequence, ErrFencedProducer, ErrResplit (cut the batch), ErrUnavailable (what
 // its producer has written before cannot be read now).
-func (s *Service) Append(id storage.SegmentID, b []byte, done func(Appended, error)) error {
+func (s *Service) Append(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error {
 	p, err := s.serving(id)
 	if err != nil {
 		return err
@@ -121,7 +116,7 @@ func (s *Service) Append(id storage.SegmentID, b []byte, done func(Appended, err
 
 // append makes room outside of the lock: a disk that hangs must not keep others from asking what is wrong with this primary, and from passing it by. first: it
 // was held, and those that are held still come behind it.
-func (p *primary) append(h batch.Header, b []byte, done func(Appended, error), first bool) error {
+func (p *primary) append(h batch.Header, b []byte, done func(wire.Appended, error), first bool) error {
 	for {
 		err := p.appendInRoom(h, b, done, first)
 		if err == nil {
@@ -145,14 +140,14 @@ type noRoom struct{ size int }
 
 func (*noRoom) Error() string { return rangelog.ErrNoRoom.Error() }
 
-func (p *primary) appendInRoom(h batch.Header, b []byte, done func(Appended, error), first bool) error {
+func (p *primary) appendInRoom(h batch.Header, b []byte, done func(wire.Appended, error), first bool) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	now := p.s.deps.Now()
 	if err := p.takes(now, int64(len(b))); err != nil {
 		return err
 	}
-	if p.table == nil || p.holding && !first {
+	if p.dedup.table == nil || p.dedup.holding && !first {
 		return p.hold(now, &h, b, done)
 	}
 	if appendIt, err := p.judge(now, &h, done); !appendIt {
@@ -165,15 +160,15 @@ func (p *primary) appendInRoom(h batch.Header, b []byte, done func(Appended, err
 	if err := p.put(now, &h, b, done); err != nil {
 		return err
 	}
-	p.table.Note(p.id.Range, &h)
-	p.sinceTable += int64(len(b))
+	p.dedup.table.Note(p.id.Range, &h)
+	p.dedup.sinceTable += int64(len(b))
 	p.meter.count(&h, b)
 	p.grow(int64(len(b))) // tables do not count: that of many producers may be larger than a small segment
 	return nil
 }
 
 // put appends a batch, and leaves in h what it was stamped with. Called with mu held.
-func (p *primary) put(now time.Time, h *batch.Header, b []byte, done func(Appended, error)) error {
+func (p *primary) put(now time.Time, h *batch.Header, b []byte, done func(wire.Appended, error)) error {
 	size := int64(len(b))
 	base, err := p.machine.Take(h.Records)
 	if err != nil {
@@ -189,7 +184,7 @@ func (p *primary) put(now time.Time, h *batch.Header, b []byte, done func(Append
 		p.machine.GiveBack(base)
 		return err
 	}
-	a := Appended{Base: base, End: h.End(), AppendTime: at}
+	a := wire.Appended{Base: base, End: h.End(), AppendTime: at}
 	err = p.s.deps.Store.AppendInRoom(p.id, h, b, func(err error) { p.settle(a.End, err) })
 	if err != nil {
 		p.machine.GiveBack(base)
@@ -236,8 +231,8 @@ func (p *primary) takes(now time.Time, size int64) error {
 		return fmt.Errorf("segment %s is being closed: %w", p.id, storage.ErrFenced)
 	case p.most > 0 && p.bytes >= 2*p.most:
 		return fmt.Errorf("segment %s has twice its size, and its metadata has not closed it: %w", p.id, storage.ErrFenced)
-	case p.inflight+p.heldBytes > 0 && p.inflight+p.heldBytes+size > p.s.cfg.MaxInflight:
-		return fmt.Errorf("segment %s has %d bytes in flight: %w", p.id, p.inflight+p.heldBytes, storage.ErrOverloaded)
+	case p.inflight+p.dedup.heldBytes > 0 && p.inflight+p.dedup.heldBytes+size > p.s.cfg.MaxInflight:
+		return fmt.Errorf("segment %s has %d bytes in flight: %w", p.id, p.inflight+p.dedup.heldBytes, storage.ErrOverloaded)
 	case p.s.inflight.Load() > p.s.cfg.MaxInflightAll:
 		return fmt.Errorf("%d bytes are in flight on this broker: %w", p.s.inflight.Load(), storage.ErrOverloaded)
 	}
@@ -248,14 +243,7 @@ func (p *primary) takes(now time.Time, size int64) error {
 func (p *primary) grow(size int64) {
 	p.bytes += size
 	if p.most > 0 && p.bytes >= p.most && p.bytes-size < p.most {
-		poke(p.s.full)
-	}
-}
-
-func poke(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
+		tasks.Notify(p.s.full)
 	}
 }
 
@@ -363,7 +351,7 @@ func (p *primary) unlockAndTell(ready []waiter) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for c := range p.watchers {
-		poke(c)
+		tasks.Notify(c)
 	}
 }
 
@@ -372,13 +360,13 @@ func (p *primary) fence() (waiting bool, table *kept) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.fenced = true
-	if p.holding {
-		p.giveUpTable()
+	if p.dedup.holding {
+		p.dedup.giveUpTable()
 	}
 	p.machine.Stop(fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced))
 	p.recent, p.fresh = nil, fresh{}
 	for c := range p.watchers {
-		poke(c)
+		tasks.Notify(c)
 	}
 	return len(p.waiters) > 0, p.keepTable()
 }
@@ -392,7 +380,7 @@ func (p *primary) resolve(end storage.End, held error) {
 		if w.a.End <= end {
 			w.done(w.a, held)
 		} else {
-			w.done(Appended{}, fmt.Errorf("segment %s was closed at %d, below it: %w", p.id, end, storage.ErrFenced))
+			w.done(wire.Appended{}, fmt.Errorf("segment %s was closed at %d, below it: %w", p.id, end, storage.ErrFenced))
 		}
 	}
 }
@@ -403,7 +391,7 @@ func (p *primary) giveUp(err error) {
 	all := p.takeWaiters(len(p.waiters))
 	p.mu.Unlock()
 	for _, w := range all {
-		w.done(Appended{}, err)
+		w.done(wire.Appended{}, err)
 	}
 }
 
@@ -438,7 +426,7 @@ func (p *primary) look(now time.Time, failed error) {
 	if failed != nil {
 		p.machine.Stop(failed)
 	}
-	long, why := p.overdue(now)
+	long, why := p.dedup.overdue(now, p.s.cfg.ProduceDeadline)
 	var old []waiter
 	if len(p.waiters) > 0 {
 		switch age := now.Sub(p.waiters[0].since); {
@@ -454,10 +442,10 @@ func (p *primary) look(now time.Time, failed error) {
 	}
 	p.mu.Unlock()
 	for _, w := range long {
-		w.done(Appended{}, why)
+		w.done(wire.Appended{}, why)
 	}
 	for _, w := range old {
-		w.done(Appended{}, fmt.Errorf("no quorum: %w", storage.ErrOutcomeUnknown))
+		w.done(wire.Appended{}, fmt.Errorf("no quorum: %w", storage.ErrOutcomeUnknown))
 	}
 	p.askDue()
 }

@@ -3,7 +3,6 @@
 //   - primary.go takes the records of the open segments that this broker is the primary of; ship.go sends them to the followers;
 //   - producers.go keeps what is sent again from being stored again;
 //   - pass.go does what a pass asks of a replica, until its segment is sealed;
-//   - route.go finds, for the public services, the broker that has what is asked for; forward.go brings it their batches;
 //   - server.go answers other brokers.
 //
 // Every method is safe for concurrent use. Run owns the goroutines. The done function of an append runs on one of them, or on the journal's writer, and must return at
@@ -19,6 +18,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
@@ -113,22 +113,21 @@ type Service struct {
 	cfg      Config
 	deps     Deps
 	full     chan struct{}
-	work     *work
+	work     *tasks.Group
+	history  *producerHistory
 	closing  chan struct{} // closed when Run ends
 	inflight atomic.Int64  // over all segments
 	live     int64         // bytes that are kept for each follower of each segment, at most; of Run
 
-	mu         sync.RWMutex
-	primaries  map[storage.SegmentID]*primary
-	fenced     map[storage.SegmentID]*primary // with appends that wait for the recorded end
-	shippers   map[storage.BrokerID]*shipper
-	forwarders map[line]*forwarder
-	opening    map[storage.SegmentID]bool // being created, with this broker as their primary
-	rejoining  map[storage.SegmentID]bool
-	expected   map[storage.SegmentID]map[chan<- struct{}]struct{} // who waits for a segment to be opened here
-	busy       map[storage.RangeID]bool                           // see Traffic
-	before     map[storage.RangeID]Traffic                        // of segments that are not served any more
-	tables     map[storage.RangeID]*kept                          // of the last segment of a range of which this process was the primary
+	mu        sync.RWMutex
+	primaries map[storage.SegmentID]*primary
+	fenced    map[storage.SegmentID]*primary // with appends that wait for the recorded end
+	shippers  map[storage.BrokerID]*shipper
+	opening   map[storage.SegmentID]bool // being created, with this broker as their primary
+	rejoining map[storage.SegmentID]bool
+	expected  map[storage.SegmentID]map[chan<- struct{}]struct{} // who waits for a segment to be opened here
+	busy      map[storage.RangeID]bool                           // see Traffic
+	before    map[storage.RangeID]Traffic                        // of segments that are not served any more
 }
 
 // New returns the service. It does no I/O.
@@ -146,12 +145,14 @@ func New(cfg Config, deps Deps) *Service {
 	if deps.SegmentMaxBytes == nil {
 		deps.SegmentMaxBytes = func(storage.TopicUID) int64 { return 0 }
 	}
-	return &Service{
-		cfg: cfg, deps: deps, full: make(chan struct{}, 1), work: newWork(), closing: make(chan struct{}),
+	s := &Service{
+		cfg: cfg, deps: deps, full: make(chan struct{}, 1), work: tasks.NewGroup(), closing: make(chan struct{}),
 		primaries: map[storage.SegmentID]*primary{}, fenced: map[storage.SegmentID]*primary{}, shippers: map[storage.BrokerID]*shipper{},
-		forwarders: map[line]*forwarder{}, rejoining: map[storage.SegmentID]bool{}, tables: map[storage.RangeID]*kept{}, expected: map[storage.SegmentID]map[chan<- struct{}]struct{}{}, live: cfg.MaxLag,
+		rejoining: map[storage.SegmentID]bool{}, expected: map[storage.SegmentID]map[chan<- struct{}]struct{}{}, live: cfg.MaxLag,
 		before: map[storage.RangeID]Traffic{}, opening: map[storage.SegmentID]bool{},
 	}
+	s.history = &producerHistory{cfg: &s.cfg, deps: &s.deps, tables: map[storage.RangeID]*kept{}}
+	return s
 }
 
 // lookEvery is how often a service looks for appends that nobody commits.
@@ -169,7 +170,7 @@ func (s *Service) Run(ctx context.Context) error {
 		}
 	}
 	close(s.closing)
-	s.work.end()
+	s.work.Stop()
 	for _, p := range s.all() {
 		p.giveUp(fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, storage.ErrClosed))
 	}
@@ -194,8 +195,7 @@ func (s *Service) all() []*primary {
 // is kept for followers.
 func (s *Service) look() {
 	now, failed := s.deps.Now(), s.deps.Store.Failed()
-	s.forgetTables(now)
-	s.joinLines(now)
+	s.history.forgetTables(now)
 	all, kept, keeping := s.all(), int64(0), int64(0)
 	for _, p := range all {
 		p.look(now, failed)
@@ -216,14 +216,6 @@ func (s *Service) look() {
 	}
 }
 
-// suspect asks for a pass over a segment that somebody could not read or write for want of its primary: it does not answer, or answers that it does not serve it,
-// as after a restart. Whether that is so is found out by the pass.
-func (s *Service) suspect(id storage.SegmentID, err error) {
-	if errors.Is(err, storage.ErrUnavailable) || errors.Is(err, storage.ErrStaleRoute) {
-		s.deps.AskPass(id, replication.ReasonPrimaryGone)
-	}
-}
-
 // Rejoin lets a follower's replica of an earlier boot take appends again: see rangelog.Store.Rejoin.
 func (s *Service) Rejoin(ctx context.Context, id storage.SegmentID) error {
 	return s.deps.Store.Rejoin(ctx, id)
@@ -236,7 +228,7 @@ func (s *Service) rejoinSoon(id storage.SegmentID) {
 	if s.rejoining[id] {
 		return
 	}
-	s.rejoining[id] = s.work.start(func(ctx context.Context) {
+	s.rejoining[id] = s.work.Start(func(ctx context.Context) {
 		err := s.deps.Store.Rejoin(ctx, id)
 		s.mu.Lock()
 		delete(s.rejoining, id)
@@ -353,15 +345,6 @@ func (s *Service) serving(id storage.SegmentID) (*primary, error) {
 	return nil, fmt.Errorf("segment %s is not served here: %w", id, storage.ErrStaleRoute)
 }
 
-// Appended says where a batch went.
-type Appended struct {
-	Base       storage.Offset
-	End        storage.End
-	AppendTime storage.Time
-	// Duplicate: it was in the log already.
-	Duplicate bool
-}
-
 // Committed returns the committed end of a segment that is served here. Errors: storage.ErrUnknownSegment if this broker has no replica of it
 // (recorded, but not opened here yet), else storage.ErrStaleRoute.
 func (s *Service) Committed(id storage.SegmentID) (storage.End, error) {
@@ -403,7 +386,7 @@ func (s *Service) Serving() []Load {
 	out := make([]Load, 0, len(s.primaries))
 	for _, p := range s.primaries {
 		p.mu.Lock()
-		out = append(out, Load{p.id, p.bytes, p.clock, p.opened, p.machine.Next() == p.base, p.explainHold()})
+		out = append(out, Load{p.id, p.bytes, p.clock, p.opened, p.machine.Next() == p.base, p.dedup.explainHold()})
 		p.mu.Unlock()
 	}
 	return out

@@ -53,7 +53,7 @@ func header(t *testing.T, created time.Time) []byte {
 
 var id = storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1}}}
 
-func put(t *testing.T, s *Service, size int) (Appended, error) {
+func put(t *testing.T, s *Service, size int) (wire.Appended, error) {
 	t.Helper()
 	var b batch.Builder
 	if err := b.Add(&batch.Record{Value: make([]byte, size)}, 0); err != nil {
@@ -64,12 +64,12 @@ func put(t *testing.T, s *Service, size int) (Appended, error) {
 		t.Fatal(err)
 	}
 	type answer struct {
-		a   Appended
+		a   wire.Appended
 		err error
 	}
 	done := make(chan answer, 1)
-	if err := s.Append(id, raw, func(a Appended, err error) { done <- answer{a, err} }); err != nil {
-		return Appended{}, err
+	if err := s.Append(id, raw, func(a wire.Appended, err error) { done <- answer{a, err} }); err != nil {
+		return wire.Appended{}, err
 	}
 	got := <-done
 	return got.a, got.err

@@ -16,10 +16,8 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 )
 
-const (
-	maxPage = 4 << 20          // bytes of one Read between brokers, unless a single batch is larger
-	maxTail = 20 * time.Second // longest wait of one Tail
-)
+// maxPage limits the bytes of one Read between brokers, unless a single batch is larger.
+const maxPage = 4 << 20
 
 // Server answers the calls of other brokers. It implements intrav1connect.ReplicaServiceHandler.
 type Server struct {
@@ -135,7 +133,7 @@ func (v *Server) Forward(ctx context.Context, req *intrav1.ForwardRequest) (*int
 	n := len(req.GetBatches())
 	type outcome struct {
 		i   int
-		a   Appended
+		a   wire.Appended
 		err error
 	}
 	outcomes := make(chan outcome, n)
@@ -143,7 +141,7 @@ func (v *Server) Forward(ctx context.Context, req *intrav1.ForwardRequest) (*int
 	for i, f := range req.GetBatches() {
 		id, err := rpc.ParseSegmentKey(f.GetSegment())
 		if err == nil {
-			err = v.s.Append(id, f.GetBatch(), func(a Appended, err error) { outcomes <- outcome{i, a, err} })
+			err = v.s.Append(id, f.GetBatch(), func(a wire.Appended, err error) { outcomes <- outcome{i, a, err} })
 		}
 		if err != nil {
 			outcomes <- outcome{i: i, err: err}
@@ -251,7 +249,7 @@ func (v *Server) Read(ctx context.Context, req *intrav1.ReadRequest) (*intrav1.R
 		batches []reader.Batch
 	)
 	if req.GetOpen() {
-		batches, end, err = v.s.readCommitted(id, storage.Offset(req.GetFrom()), limit, most, nil)
+		batches, end, err = v.s.ReadCommitted(id, storage.Offset(req.GetFrom()), limit, most, nil)
 	} else {
 		batches, err = v.s.deps.Store.Read(id, storage.Offset(req.GetFrom()), limit, most, nil)
 	}
@@ -281,7 +279,7 @@ func (v *Server) Tail(ctx context.Context, req *intrav1.TailRequest) (*intrav1.T
 	}
 	wake := make(chan struct{}, 1)
 	defer v.s.Watch(id, wake)()
-	wait := time.NewTimer(min(time.Duration(req.GetWaitMs())*time.Millisecond, maxTail))
+	wait := time.NewTimer(min(time.Duration(req.GetWaitMs())*time.Millisecond, wire.MaxTailWait))
 	defer wait.Stop()
 	for {
 		end, err := v.s.Committed(id)

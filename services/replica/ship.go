@@ -77,7 +77,7 @@ func (f *feed) ready() {
 	}
 	f.queued = true
 	sh.line = append(sh.line, f)
-	if sh.flights < shipFlight && sh.s.work.start(sh.fly) {
+	if sh.flights < shipFlight && sh.s.work.Start(sh.fly) {
 		sh.flights++
 	}
 }
@@ -145,7 +145,7 @@ func (f *feed) load(room int) (_ part, size int, ok bool) {
 	}
 	i := sort.Search(len(p.recent), func(i int) bool { return p.recent[i].base >= from })
 	if i == len(p.recent) || p.recent[i].base != from {
-		f.catching = p.s.work.start(f.catchUp)
+		f.catching = p.s.work.Start(f.catchUp)
 		return part{}, 0, false
 	}
 	req := &intrav1.SegmentAppend{Segment: rpc.SegmentKey(p.id), First: uint64(from)}
@@ -243,7 +243,7 @@ func (sh *shipper) rest(feeds []*feed) {
 	backoff := pause.Backoff{First: firstPause, Most: longestPause}
 	sh.pause = backoff.After(sh.pause)
 	delay := sh.pause
-	sh.resting = sh.s.work.start(func(ctx context.Context) {
+	sh.resting = sh.s.work.Start(func(ctx context.Context) {
 		t := time.NewTimer(delay)
 		defer t.Stop()
 		select {

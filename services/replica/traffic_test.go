@@ -48,7 +48,7 @@ func TestTrafficOfHalves(t *testing.T) {
 			t.Fatal(err)
 		}
 		done := make(chan error, 1)
-		if err := s.Append(id, raw, func(_ Appended, err error) { done <- err }); err != nil {
+		if err := s.Append(id, raw, func(_ wire.Appended, err error) { done <- err }); err != nil {
 			t.Fatal(err)
 		}
 		if err := <-done; err != nil {

@@ -1,6 +1,9 @@
 package replica
 
-import "github.com/malachilog/malachi/storage"
+import (
+	"github.com/malachilog/malachi/internal/tasks"
+	"github.com/malachilog/malachi/storage"
+)
 
 // Watch tells c when more of a segment may be readable: more is committed, or written, or its state has changed. A segment may be watched that this broker has yet to open.
 func (s *Service) Watch(id storage.SegmentID, c chan<- struct{}) (cancel func()) {
@@ -50,7 +53,7 @@ func (s *Service) expect(id storage.SegmentID, c chan<- struct{}) *primary {
 // opened tells who waits for a segment. Called with mu held.
 func (s *Service) opened(id storage.SegmentID) {
 	for c := range s.expected[id] {
-		poke(c)
+		tasks.Notify(c)
 	}
 	delete(s.expected, id)
 }

@@ -7,6 +7,7 @@ package wire
 import (
 	"context"
 	"fmt"
+	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
@@ -15,6 +16,13 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
+)
+
+const (
+	// ReadTimeout bounds one read from another broker.
+	ReadTimeout = 5 * time.Second
+	// MaxTailWait is the longest time that a primary holds a Tail request.
+	MaxTailWait = 20 * time.Second
 )
 
 // Open is an order of the coordinator to open a replica.
@@ -168,4 +176,13 @@ func (r *Remote) ClearFailed(ctx context.Context) error {
 func (r *Remote) SeeObject(ctx context.Context, id storage.SegmentID, attempt uint32, replace bool) (bool, error) {
 	res, err := r.client.SeeObject(ctx, &intrav1.SeeObjectRequest{Segment: rpc.SegmentKey(id), Attempt: attempt, Replace: replace})
 	return res.GetSeen(), r.failed(ctx, err)
+}
+
+// Appended says where a batch went.
+type Appended struct {
+	Base       storage.Offset
+	End        storage.End
+	AppendTime storage.Time
+	// Duplicate: it was in the log already.
+	Duplicate bool
 }

@@ -99,7 +99,7 @@ func (s *Service) fencePrimary(id storage.SegmentID) *primary {
 		s.fenced[id] = p
 	}
 	if table != nil {
-		s.tables[id.Range] = table
+		s.history.cacheTable(table)
 	}
 	return p
 }
@@ -192,7 +192,7 @@ func (s *Service) appendFenced(ctx context.Context, id storage.SegmentID, batche
 
 // readFrom reads from a fenced or sealed copy, here or there.
 func (s *Service) readFrom(ctx context.Context, holder storage.BrokerID, id storage.SegmentID, from storage.Offset, limit storage.End) ([]reader.Batch, error) {
-	ctx, cancel := context.WithTimeout(ctx, readPatience) // the holder may have hung since it voted
+	ctx, cancel := context.WithTimeout(ctx, wire.ReadTimeout) // the holder may have hung since it voted
 	defer cancel()
 	if holder == s.cfg.Self {
 		return s.readWritten(ctx, id, from, limit, maxPage)

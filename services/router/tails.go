@@ -1,4 +1,4 @@
-package replica
+package router
 
 import (
 	"context"
@@ -7,13 +7,15 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 )
 
 const (
 	// tailEvery is how long a primary holds a question for the end of its segment if nothing comes. It can be long: the record of the topic tells of a primary that has died.
-	tailEvery = maxTail
+	tailEvery = wire.MaxTailWait
 	// firstTailPause is how long nobody is asked after a question that failed: a segment that was recorded a moment ago is opened in the next. It grows up to tailPause.
 	firstTailPause = 5 * time.Millisecond
 	tailPause      = time.Second
@@ -50,7 +52,7 @@ func (s *tails) watch(seg *metadata.Segment, beyond storage.End, c chan<- struct
 	}
 	t.waiting[c] = beyond
 	if t.known && t.end > beyond {
-		poke(c)
+		tasks.Notify(c)
 	}
 	return func() {
 		s.mu.Lock()
@@ -95,7 +97,7 @@ func (s *tails) answered(ctx context.Context, id storage.SegmentID, t *tail, end
 	for c, beyond := range t.waiting {
 		// That a primary can't be reached is told once: who can't reach it either looks again by itself, and would spin.
 		if t.known && end > beyond || lost || err != nil && !errors.Is(err, storage.ErrUnavailable) {
-			poke(c)
+			tasks.Notify(c)
 		}
 	}
 	if len(t.waiting) > 0 && ctx.Err() == nil {

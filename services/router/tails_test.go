@@ -1,4 +1,4 @@
-package replica
+package router
 
 import (
 	"context"
@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
@@ -59,8 +60,8 @@ func TestReadersShareOneQuestion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const readers = 100
 		f := &far{end: 7, grown: make(chan struct{})}
-		w := newWork()
-		s := &tails{ask: f.ask, start: w.start, of: map[storage.SegmentID]*tail{}}
+		w := tasks.NewGroup()
+		s := &tails{ask: f.ask, start: w.Start, of: map[storage.SegmentID]*tail{}}
 		seg := &metadata.Segment{ID: id}
 		look := func() (heard int) { // each reader looks, and waits for a second
 			var all sync.WaitGroup
@@ -124,6 +125,8 @@ func TestReadersShareOneQuestion(t *testing.T) {
 			}
 			s.mu.Unlock()
 		}
-		w.end()
+		w.Stop()
 	})
 }
+
+var id = storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1}}}

@@ -1,4 +1,4 @@
-package replica
+package router
 
 import (
 	"context"
@@ -21,8 +21,8 @@ import (
 const (
 	// forwardBytes is how much one request to a primary carries, unless a single batch is larger.
 	forwardBytes = 4 << 20
-	// forwardFlight is how many requests to one primary are on their way at once. They end when a quorum has what they brought.
-	forwardFlight = 8
+	// MaxForwardsInFlight is how many requests to one primary are on their way at once. They end when a quorum has what they brought.
+	MaxForwardsInFlight = 8
 	// forwardBound bounds the bytes that wait for one primary or are on their way there, apartBound those of one segment that has a line of its own.
 	forwardBound, apartBound = 64 << 20, 16 << 20
 	// forwardPatience is how long a request may take before others go in its place, and what comes for its segments goes apart: one of them may have no quorum.
@@ -43,15 +43,15 @@ type line struct {
 type forwarded struct {
 	id   storage.SegmentID
 	data []byte
-	done func(Appended, error)
+	done func(wire.Appended, error)
 }
 
 // forwarder sends a frontend's batches to one primary: what waits goes out together, in order, a few requests at a time.
 type forwarder struct {
-	s     *Service
-	to    storage.BrokerID
-	apart bool      // of one segment
-	until time.Time // it is kept; guarded by the service's mu
+	router *Router
+	to     storage.BrokerID
+	apart  bool      // of one segment
+	until  time.Time // it is kept; guarded by the service's mu
 
 	mu      sync.Mutex
 	queue   []forwarded
@@ -62,24 +62,24 @@ type forwarder struct {
 
 // forward hands a batch to the primary on another broker. The rules of Append hold; done is called on another goroutine, also when the batch
 // was refused there: then the error is of those that Append returns.
-func (s *Service) forward(to storage.BrokerID, id storage.SegmentID, b []byte, done func(Appended, error)) error {
-	s.mu.Lock()
-	f := s.forwarders[line{to, id}]
+func (r *Router) forward(to storage.BrokerID, id storage.SegmentID, b []byte, done func(wire.Appended, error)) error {
+	r.mu.Lock()
+	f := r.forwarders[line{to, id}]
 	if f == nil {
-		f = s.forwarders[line{to: to}]
+		f = r.forwarders[line{to: to}]
 	}
 	if f == nil {
-		f = &forwarder{s: s, to: to}
-		s.forwarders[line{to: to}] = f
+		f = &forwarder{router: r, to: to}
+		r.forwarders[line{to: to}] = f
 	}
-	s.mu.Unlock()
+	r.mu.Unlock()
 	return f.add(forwarded{id, b, done})
 }
 
 func (f *forwarder) add(b forwarded) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	bound, flights := int64(forwardBound), forwardFlight
+	bound, flights := int64(forwardBound), MaxForwardsInFlight
 	if f.apart {
 		bound, flights = apartBound, apartFlight
 	}
@@ -87,7 +87,7 @@ func (f *forwarder) add(b forwarded) error {
 		return fmt.Errorf("%d bytes wait for broker %s: %w", f.bytes, f.to, storage.ErrOverloaded)
 	}
 	if f.flights < flights {
-		if !f.s.work.start(f.fly) {
+		if !f.router.work.Start(f.fly) {
 			return storage.ErrClosed
 		}
 		f.flights++
@@ -121,7 +121,7 @@ func (f *forwarder) fly(ctx context.Context) {
 		f.mu.Lock()
 		f.bytes -= size
 		if !inTime {
-			if len(f.queue) == 0 || f.flights >= forwardFlight {
+			if len(f.queue) == 0 || f.flights >= MaxForwardsInFlight {
 				f.mu.Unlock()
 				return
 			}
@@ -133,7 +133,7 @@ func (f *forwarder) fly(ctx context.Context) {
 
 // goOn gives the place of a request that has no answer yet to another one. What waits for its segments, and what comes, goes in lines of their own from now on.
 func (f *forwarder) goOn(late []forwarded) {
-	apart := f.s.setApart(f.to, late)
+	apart := f.router.setApart(f.to, late)
 	f.mu.Lock()
 	f.flights--
 	var moved []forwarded
@@ -145,51 +145,51 @@ func (f *forwarder) goOn(late []forwarded) {
 		f.bytes -= int64(len(b.data))
 		return true
 	})
-	if len(f.queue) > 0 && f.flights < forwardFlight && f.s.work.start(f.fly) {
+	if len(f.queue) > 0 && f.flights < MaxForwardsInFlight && f.router.work.Start(f.fly) {
 		f.flights++
 	}
 	f.mu.Unlock()
 	for _, b := range moved {
 		if err := apart[b.id].add(b); err != nil {
-			b.done(Appended{}, err)
+			b.done(wire.Appended{}, err)
 		}
 	}
 }
 
 // setApart gives the segments of a late request lines of their own, as long as there are some.
-func (s *Service) setApart(to storage.BrokerID, late []forwarded) map[storage.SegmentID]*forwarder {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+func (r *Router) setApart(to storage.BrokerID, late []forwarded) map[storage.SegmentID]*forwarder {
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	out, lines := map[storage.SegmentID]*forwarder{}, 0
-	for _, f := range s.forwarders {
+	for _, f := range r.forwarders {
 		if f.apart {
 			lines++
 		}
 	}
 	for _, b := range late {
-		f := s.forwarders[line{to, b.id}]
+		f := r.forwarders[line{to, b.id}]
 		if f == nil {
 			if lines++; lines > maxApart {
 				break
 			}
-			f = &forwarder{s: s, to: to, apart: true}
-			s.forwarders[line{to, b.id}] = f
+			f = &forwarder{router: r, to: to, apart: true}
+			r.forwarders[line{to, b.id}] = f
 		}
-		f.until = s.deps.Now().Add(apartFor)
+		f.until = time.Now().Add(apartFor)
 		out[b.id] = f
 	}
 	return out
 }
 
 // joinLines ends the lines of single segments that have had their time and nothing to do.
-func (s *Service) joinLines(now time.Time) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for l, f := range s.forwarders {
+func (r *Router) joinLines(now time.Time) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for l, f := range r.forwarders {
 		if f.apart && now.After(f.until) {
 			f.mu.Lock()
 			if f.bytes == 0 {
-				delete(s.forwarders, l)
+				delete(r.forwarders, l)
 			}
 			f.mu.Unlock()
 		}
@@ -207,13 +207,13 @@ func (f *forwarder) take() (taken []forwarded, size int64) {
 }
 
 func (f *forwarder) send(ctx context.Context, number uint64, batches []forwarded) {
-	req := &intrav1.ForwardRequest{From: uint64(f.s.cfg.Self), Boot: uint64(f.s.cfg.Boot), Number: number}
+	req := &intrav1.ForwardRequest{From: uint64(f.router.cfg.Self), Boot: uint64(f.router.cfg.Boot), Number: number}
 	for _, b := range batches {
 		req.Batches = append(req.Batches, &intrav1.ForwardedBatch{Segment: rpc.SegmentKey(b.id), Batch: b.data})
 	}
-	ctx, cancel := context.WithTimeout(ctx, f.s.cfg.ProduceDeadline+wire.TurnWait)
+	ctx, cancel := context.WithTimeout(ctx, f.router.cfg.ProduceDeadline+wire.TurnWait)
 	defer cancel()
-	client, err := f.s.deps.Peers.Client(f.to)
+	client, err := f.router.deps.Peers.Client(f.to)
 	var res *intrav1.ForwardResponse
 	if err == nil {
 		res, err = intrav1connect.NewReplicaServiceClient(client).Forward(ctx, req)
@@ -224,14 +224,14 @@ func (f *forwarder) send(ctx context.Context, number uint64, batches []forwarded
 	if err != nil {
 		told := f.fate(ctx, err)
 		for _, b := range batches {
-			f.s.suspect(b.id, storage.ErrUnavailable)
-			b.done(Appended{}, told)
+			f.router.suspect(b.id, storage.ErrUnavailable)
+			b.done(wire.Appended{}, told)
 		}
 		return
 	}
 	for i, b := range batches {
 		a := res.GetAnswers()[i]
-		b.done(Appended{Base: storage.Offset(a.GetBase()), End: storage.End(a.GetEnd()), AppendTime: storage.Time(a.GetAppendTime()), Duplicate: a.GetDuplicate()},
+		b.done(wire.Appended{Base: storage.Offset(a.GetBase()), End: storage.End(a.GetEnd()), AppendTime: storage.Time(a.GetAppendTime()), Duplicate: a.GetDuplicate()},
 			rpc.FromPeer(f.to, a.GetError()))
 	}
 }

@@ -1,4 +1,4 @@
-package replica
+package router
 
 import (
 	"cmp"
@@ -16,48 +16,6 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/tiering/coldread"
 )
-
-// readPatience bounds one call to another broker for a reader.
-const readPatience = 5 * time.Second
-
-// Cold reads sealed segments from their objects. storage.ErrUnavailable: there is none.
-type Cold interface {
-	Read(ctx context.Context, seg *metadata.Segment, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, error)
-	OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error)
-}
-
-// RouterDeps are a Router's collaborators.
-type RouterDeps struct {
-	// Away reports whether a broker seems to be away. It must not block.
-	Away func(storage.BrokerID) bool
-	// Damaged is told that the own copy of a sealed segment did not verify when it was read. It must not block.
-	Damaged func(id storage.SegmentID)
-	// Cold is nil if there are no objects.
-	Cold Cold
-}
-
-// Router finds the copies of segments for frontends: here if this broker has what is asked for, else on the broker that does. Its methods are
-// those of the service with a segment's record in place of its id.
-type Router struct {
-	s     *Service
-	deps  RouterDeps
-	tails *tails
-}
-
-// NewRouter returns the router of a service.
-func NewRouter(s *Service, deps RouterDeps) *Router {
-	r := &Router{s: s, deps: deps}
-	r.tails = &tails{ask: r.tail, start: s.work.start, of: map[storage.SegmentID]*tail{}}
-	return r
-}
-
-// Append is Service.Append at the segment's primary, wherever that is. Refusals of another broker come by done.
-func (r *Router) Append(seg *metadata.Segment, b []byte, done func(Appended, error)) error {
-	if seg.Primary() == r.s.cfg.Self {
-		return r.s.Append(seg.ID, b, done)
-	}
-	return r.s.forward(seg.Primary(), seg.ID, b, done)
-}
 
 // Read returns committed batches of a segment and the end below which it was read: what is committed of an open one, else the recorded end,
 // less what was given up. An open
@@ -108,9 +66,9 @@ func unreadable(errs []error) error {
 func (r *Router) nearest(seg *metadata.Segment) []storage.BrokerID {
 	far := func(b storage.BrokerID) int {
 		switch {
-		case b == r.s.cfg.Self:
+		case b == r.cfg.Self:
 			return 0
-		case r.deps.Away(b):
+		case r.deps.Impaired(b):
 			return 2
 		}
 		return 1
@@ -120,16 +78,16 @@ func (r *Router) nearest(seg *metadata.Segment) []storage.BrokerID {
 
 // patience bounds one call to another broker for a reader. One that seems to be away may be there all the same, and mostly is not.
 func (r *Router) patience(b storage.BrokerID) time.Duration {
-	if r.deps.Away(b) {
-		return readPatience / 5
+	if r.deps.Impaired(b) {
+		return wire.ReadTimeout / 5
 	}
-	return readPatience
+	return wire.ReadTimeout
 }
 
 func (r *Router) readCopy(ctx context.Context, b storage.BrokerID, seg *metadata.Segment, from storage.Offset, limit storage.End, maxBytes int,
 	alloc func(n int) []byte) ([]reader.Batch, error) {
-	if b == r.s.cfg.Self {
-		got, err := r.s.deps.Store.Read(seg.ID, from, limit, maxBytes, alloc)
+	if b == r.cfg.Self {
+		got, err := r.deps.Store.Read(seg.ID, from, limit, maxBytes, alloc)
 		if errors.Is(err, storage.ErrCorrupt) || errors.Is(err, storage.ErrUnknownSegment) {
 			r.deps.Damaged(seg.ID)
 		}
@@ -140,7 +98,7 @@ func (r *Router) readCopy(ctx context.Context, b storage.BrokerID, seg *metadata
 }
 
 func (r *Router) readThere(ctx context.Context, b storage.BrokerID, req *intrav1.ReadRequest) ([]reader.Batch, storage.End, error) {
-	there, err := wire.NewRemote(r.s.deps.Peers, b)
+	there, err := wire.NewRemote(r.deps.Peers, b)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -150,18 +108,18 @@ func (r *Router) readThere(ctx context.Context, b storage.BrokerID, req *intrav1
 }
 
 func (r *Router) readOpen(ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, storage.End, error) {
-	if seg.Primary() == r.s.cfg.Self {
-		got, committed, err := r.s.readCommitted(seg.ID, from, storage.EndBefore(storage.MaxOffset), maxBytes, alloc)
+	if seg.Primary() == r.cfg.Self {
+		got, committed, err := r.deps.Local.ReadCommitted(seg.ID, from, storage.EndBefore(storage.MaxOffset), maxBytes, alloc)
 		if errors.Is(err, storage.ErrUnknownSegment) {
 			return nil, storage.EndBefore(seg.Base), nil // recorded and not opened yet
 		}
-		r.s.suspect(seg.ID, err)
+		r.suspect(seg.ID, err)
 		return got, committed, err
 	}
 	got, committed, err := r.readThere(ctx, seg.Primary(), &intrav1.ReadRequest{
 		Segment: rpc.SegmentKey(seg.ID), Open: true, From: uint64(from), Limit: uint64(storage.MaxOffset), MaxBytes: uint32(maxBytes),
 	})
-	r.s.suspect(seg.ID, err)
+	r.suspect(seg.ID, err)
 	switch {
 	case errors.Is(err, storage.ErrUnknownSegment):
 		return nil, storage.EndBefore(seg.Base), nil // recorded and not opened yet
@@ -175,11 +133,11 @@ func (r *Router) readOpen(ctx context.Context, seg *metadata.Segment, from stora
 // committedHere is the committed end of a segment whose primary is this broker. One that this broker has no replica of was recorded a moment ago
 // and not opened yet: nothing can have been acknowledged in it.
 func (r *Router) committedHere(seg *metadata.Segment) (storage.End, error) {
-	end, err := r.s.Committed(seg.ID)
+	end, err := r.deps.Local.Committed(seg.ID)
 	if errors.Is(err, storage.ErrUnknownSegment) {
 		return storage.EndBefore(seg.Base), nil
 	}
-	r.s.suspect(seg.ID, err)
+	r.suspect(seg.ID, err)
 	return end, err
 }
 
@@ -194,23 +152,23 @@ func (r *Router) Latest(ctx context.Context, seg *metadata.Segment) (storage.End
 }
 
 func (r *Router) committed(ctx context.Context, seg *metadata.Segment, contact bool) (storage.End, error) {
-	if seg.Primary() == r.s.cfg.Self {
+	if seg.Primary() == r.cfg.Self {
 		if contact {
-			if err := r.s.Contact(ctx, seg.ID); err != nil {
-				r.s.suspect(seg.ID, err) // followers may be gone: the others are to go on without them
+			if err := r.deps.Local.Contact(ctx, seg.ID); err != nil {
+				r.suspect(seg.ID, err) // followers may be gone: the others are to go on without them
 				return r.unopened(seg, err)
 			}
 		}
 		return r.committedHere(seg)
 	}
-	there, err := wire.NewRemote(r.s.deps.Peers, seg.Primary())
+	there, err := wire.NewRemote(r.deps.Peers, seg.Primary())
 	if err != nil {
 		return 0, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, r.patience(seg.Primary()))
 	defer cancel()
 	end, err := there.Tail(ctx, &intrav1.TailRequest{Segment: rpc.SegmentKey(seg.ID), Contact: contact})
-	r.s.suspect(seg.ID, err)
+	r.suspect(seg.ID, err)
 	if err != nil {
 		return r.unopened(seg, err)
 	}
@@ -253,10 +211,10 @@ func (r *Router) OffsetAt(ctx context.Context, seg *metadata.Segment, at storage
 }
 
 func (r *Router) offsetAt(ctx context.Context, b storage.BrokerID, id storage.SegmentID, at storage.Time) (storage.Offset, error) {
-	if b == r.s.cfg.Self {
-		return r.s.OffsetAt(id, at)
+	if b == r.cfg.Self {
+		return r.deps.Local.OffsetAt(id, at)
 	}
-	there, err := wire.NewRemote(r.s.deps.Peers, b)
+	there, err := wire.NewRemote(r.deps.Peers, b)
 	if err != nil {
 		return 0, err
 	}
@@ -267,8 +225,8 @@ func (r *Router) offsetAt(ctx context.Context, b storage.BrokerID, id storage.Se
 
 // Watch tells c when more of an open segment may be readable beyond an end, until the returned function is called.
 func (r *Router) Watch(seg *metadata.Segment, beyond storage.End, c chan<- struct{}) (cancel func()) {
-	if seg.Primary() == r.s.cfg.Self {
-		return r.s.Watch(seg.ID, c)
+	if seg.Primary() == r.cfg.Self {
+		return r.deps.Local.Watch(seg.ID, c)
 	}
 	return r.tails.watch(seg, beyond, c)
 }
@@ -276,20 +234,20 @@ func (r *Router) Watch(seg *metadata.Segment, beyond storage.End, c chan<- struc
 // Grown reports whether an open segment that somebody watches may have something at an offset: who has looked before needs no call to find out. False is
 // what its primary has said a moment ago, and no answer to a question that comes after that.
 func (r *Router) Grown(seg *metadata.Segment, at storage.Offset) bool {
-	return seg.Primary() == r.s.cfg.Self || r.tails.grown(seg.ID, at)
+	return seg.Primary() == r.cfg.Self || r.tails.grown(seg.ID, at)
 }
 
 // tail asks the primary of an open segment for its end.
 func (r *Router) tail(ctx context.Context, seg *metadata.Segment, beyond storage.End, wait time.Duration) (storage.End, error) {
-	there, err := wire.NewRemote(r.s.deps.Peers, seg.Primary())
+	there, err := wire.NewRemote(r.deps.Peers, seg.Primary())
 	if err != nil {
 		return 0, err
 	}
-	call, cancel := context.WithTimeout(ctx, wait+readPatience)
+	call, cancel := context.WithTimeout(ctx, wait+wire.ReadTimeout)
 	defer cancel()
 	end, err := there.Tail(call, &intrav1.TailRequest{Segment: rpc.SegmentKey(seg.ID), Beyond: uint64(beyond), WaitMs: uint32(wait / time.Millisecond)})
 	if ctx.Err() == nil {
-		r.s.suspect(seg.ID, err)
+		r.suspect(seg.ID, err)
 	}
 	return end, err
 }

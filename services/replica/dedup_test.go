@@ -77,7 +77,7 @@ func (h *history) read(ctx context.Context, b *node, seg *metadata.Segment, from
 	if h.away.Load() {
 		return nil, 0, fmt.Errorf("all of its brokers are away: %w", storage.ErrUnavailable)
 	}
-	got, end, err := b.router().Read(ctx, seg, from, most, alloc)
+	got, end, err := b.router.Read(ctx, seg, from, most, alloc)
 	for _, e := range got {
 		h.bytes.Add(int64(len(e.Data)))
 	}
@@ -151,7 +151,7 @@ func (s *stream) send(c *cluster, from storage.BrokerID, seg *metadata.Segment, 
 		c.t.Fatal(err)
 	}
 	done := make(chan outcome, 1)
-	if err := c.brokers[from-1].router().Append(seg, raw, func(a Appended, err error) { done <- outcome{a, err} }); err != nil {
+	if err := c.brokers[from-1].router.Append(seg, raw, func(a wire.Appended, err error) { done <- outcome{a, err} }); err != nil {
 		done <- outcome{err: err}
 	}
 	return done
@@ -169,7 +169,7 @@ func (s *stream) must(c *cluster, seg *metadata.Segment, number uint64) {
 	})
 }
 
-func (c *cluster) isDuplicate(o outcome, of Appended) {
+func (c *cluster) isDuplicate(o outcome, of wire.Appended) {
 	c.t.Helper()
 	if of.Duplicate = true; o.err != nil || o.a != of {
 		c.t.Errorf("sent again: %+v, want %+v", o, of)
@@ -445,7 +445,7 @@ func TestOnlyUnexpiredProducersWaitForTheBucket(t *testing.T) {
 	r := &metadata.Range{Closed: []*metadata.Segment{&evicted}}
 	h.away.Store(true)
 	for age, want := range map[time.Duration]error{time.Second: storage.ErrUnavailable, 2 * time.Minute: nil} {
-		_, err := c.brokers[1].tableOf(t.Context(), h.topic(), r, 1, h.now+storage.Time(age), nil)
+		_, err := c.brokers[1].history.tableOf(t.Context(), h.topic(), r, 1, h.now+storage.Time(age), nil)
 		if !errors.Is(err, want) {
 			t.Errorf("sealed %v ago: %v, want %v", age, err, want)
 		}

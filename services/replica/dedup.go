@@ -1,0 +1,222 @@
+package replica
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/producers"
+)
+
+// A producer that has no answer sends its batch again, and may meet another primary. So the first append to a segment waits until the table of producers was read
+// that the range had at the recorded end of its last segment. It lies in front of the data of this one then, for those who come next.
+
+const (
+	// rememberFor is how long after the last segment was closed the producers of a range are known,
+	// unless Config.ProducerExpiry is longer.
+	rememberFor = time.Hour
+	// tablePause is the longest one between two attempts to read it.
+	tablePause = 250 * time.Millisecond
+	// expiredTimeout bounds a read from the bucket for producers that have expired.
+	expiredTimeout = 3 * time.Second
+	// tablePage is how much is read at once to make a table.
+	tablePage = 4 << 20
+)
+
+// held is an append that waits for the table.
+type held struct {
+	h     batch.Header
+	data  []byte
+	since time.Time
+	done  func(wire.Appended, error)
+}
+
+// dedupState is a primary's deduplication state: the producer table of its range, and the appends that wait for the table to load. The primary's mu guards it.
+type dedupState struct {
+	table      *producers.Table // nil until loaded
+	sinceTable int64            // bytes appended since the table was last written to the segment
+
+	holding     bool // new appends queue after the held ones, to preserve order
+	held        []held
+	heldBytes   int64
+	untold      error  // why the table has not loaded yet
+	giveUpTable func() // set while holding
+
+	brokerInflight *atomic.Int64 // held bytes count toward this broker-wide total
+}
+
+// addHeld queues an append until the table has loaded.
+func (d *dedupState) addHeld(a held) {
+	d.held = append(d.held, a)
+	d.heldBytes += int64(len(a.data))
+	d.brokerInflight.Add(int64(len(a.data)))
+}
+
+// takeHeld takes the first n held appends out. Called with mu held.
+func (d *dedupState) takeHeld(n int) (taken []held) {
+	taken, d.held = d.held[:n:n], d.held[n:]
+	for i := range taken {
+		d.heldBytes -= int64(len(taken[i].data))
+		d.brokerInflight.Add(-int64(len(taken[i].data)))
+	}
+	return taken
+}
+
+// overdue takes out what was held for longer than the deadline, and says why. Called with mu held.
+func (d *dedupState) overdue(now time.Time, deadline time.Duration) ([]held, error) {
+	n := 0
+	for n < len(d.held) && now.Sub(d.held[n].since) > deadline {
+		n++
+	}
+	why := fmt.Errorf("what producers have written before cannot be read yet: %w", storage.ErrUnavailable)
+	if d.untold != nil {
+		why = fmt.Errorf("%w: %w", why, d.untold)
+	}
+	return d.takeHeld(n), why
+}
+
+// explainHold returns why appends wait for the table, or "". Called with mu held.
+func (d *dedupState) explainHold() string {
+	if d.table != nil || d.untold == nil {
+		return ""
+	}
+	return "its last sealed segment is needed to detect duplicates: " + storage.Text(d.untold)
+}
+
+// hold keeps an append back until the table was read. Called with mu held.
+func (p *primary) hold(now time.Time, h *batch.Header, b []byte, done func(wire.Appended, error)) error {
+	if !p.dedup.holding {
+		ctx, cancel := context.WithCancel(p.s.work.Context())
+		if !p.s.work.Start(func(context.Context) { defer cancel(); p.begin(ctx) }) {
+			cancel()
+			return storage.ErrClosed
+		}
+		p.dedup.holding, p.dedup.giveUpTable = true, cancel
+	}
+	p.dedup.addHeld(held{*h, b, now, done})
+	return nil
+}
+
+// begin reads the table and appends what was held meanwhile, in order.
+func (p *primary) begin(ctx context.Context) {
+	warnAt := p.s.deps.Now().Add(p.s.cfg.ProduceDeadline)
+	table, err := p.s.history.tableBefore(ctx, p)
+	backoff := pause.Backoff{First: firstPause, Most: tablePause}
+	for wait := backoff.First; err != nil && ctx.Err() == nil; wait = backoff.After(wait) {
+		p.mu.Lock()
+		p.dedup.untold = err
+		p.mu.Unlock()
+		if now := p.s.deps.Now(); now.After(warnAt) {
+			warnAt = now.Add(time.Minute)
+			p.s.deps.Logger.WarnContext(ctx, "range is blocked: its last sealed segment cannot be read",
+				"segment", p.id.String(), "error", err)
+		}
+		_ = pause.For(ctx, wait)
+		table, err = p.s.history.tableBefore(ctx, p)
+	}
+	p.mu.Lock()
+	p.dedup.table, p.dedup.sinceTable = table, p.s.cfg.TableEvery
+	p.mu.Unlock()
+	for cut := false; ; {
+		p.mu.Lock()
+		next := p.dedup.takeHeld(min(1, len(p.dedup.held)))
+		if len(next) == 0 {
+			p.dedup.holding = false
+			p.mu.Unlock()
+			return
+		}
+		p.mu.Unlock()
+		err := fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced)
+		switch {
+		case cut: // it may be of the same request as the one that comes back in parts, and have its keys
+			err = fmt.Errorf("a batch before it is cut: %w", storage.ErrStaleRoute)
+		case table != nil:
+			err = p.append(next[0].h, next[0].data, next[0].done, true)
+		}
+		cut = cut || errors.Is(err, storage.ErrResplit)
+		if err != nil {
+			next[0].done(wire.Appended{}, err)
+		}
+	}
+}
+
+// judge says whether a batch is to be appended: an error refuses it, and of a duplicate the caller is told the outcome of the original. Called with mu held.
+func (p *primary) judge(now time.Time, h *batch.Header, done func(wire.Appended, error)) (appendIt bool, err error) {
+	verdict, at := p.dedup.table.Judge(h)
+	switch verdict {
+	case producers.Stale:
+		return false, fmt.Errorf("batch %d of its producer: %w", h.Sequence, storage.ErrStaleSequence)
+	case producers.Fenced:
+		return false, fmt.Errorf("epoch %d of its producer: %w", h.Epoch, storage.ErrFencedProducer)
+	case producers.Partly:
+		return false, fmt.Errorf("batch %d of its producer: %w", h.Sequence, storage.ErrResplit)
+	case producers.Duplicate:
+		return false, p.repeat(now, h, at, done)
+	}
+	return true, nil
+}
+
+// repeat gives a duplicate the outcome of its original. Called with mu held.
+func (p *primary) repeat(now time.Time, h *batch.Header, at producers.Place, done func(wire.Appended, error)) error {
+	end := storage.EndAfter(at.Last, 1)
+	a := wire.Appended{Base: end.Next() - storage.Offset(h.Records), End: end, AppendTime: at.AppendTime, Duplicate: true}
+	here := at.Range == p.id.Range && at.Last >= p.base
+	if here && end > p.machine.Committed() { // whoever asked first waits as well
+		i := slices.IndexFunc(p.waiters, func(w waiter) bool { return w.a.End > end })
+		if i < 0 {
+			i = len(p.waiters)
+		}
+		p.waiters = slices.Insert(p.waiters, i, waiter{a: a, since: now, done: done})
+		return nil
+	}
+	quorum := p.quorum
+	if !p.s.work.Start(func(ctx context.Context) { // what done does is not ours, and may take the lock
+		if !here {
+			if err := p.s.history.holds(ctx, at, quorum); err != nil {
+				done(wire.Appended{}, err)
+				return
+			}
+		}
+		done(a, nil)
+	}) {
+		return storage.ErrClosed
+	}
+	return nil
+}
+
+// tell writes the table into the segment, if it is due. Called with mu held.
+func (p *primary) tell(now time.Time) error {
+	if p.dedup.sinceTable < p.s.cfg.TableEvery {
+		return nil
+	}
+	if p.dedup.table.Len() > 0 {
+		b, err := p.dedup.table.Encode(p.slice)
+		if err != nil {
+			return err
+		}
+		h, err := batch.ParseHeader(b)
+		if err != nil {
+			return err
+		}
+		if err := p.put(now, &h, b, func(wire.Appended, error) {}); err != nil {
+			return err
+		}
+	}
+	p.dedup.sinceTable = 0
+	return nil
+}
+
+// keepTable remembers the table of a segment that is fenced, for its successors here. Called with mu held.
+func (p *primary) keepTable() *kept {
+	if p.dedup.table == nil || p.machine.Next() == p.base {
+		return nil
+	}
+	return &kept{p.id, storage.EndBefore(p.machine.Next()), p.dedup.table, p.s.deps.Now()}
+}

@@ -1,0 +1,208 @@
+package replica
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/producers"
+)
+
+// kept is the table of a range at an end, from when this process was its primary.
+type kept struct {
+	id    storage.SegmentID
+	end   storage.End
+	table *producers.Table // nobody writes to it any more
+	at    time.Time
+}
+
+// producerHistory reconstructs the producer table of a range from its sealed segments. It is safe for concurrent use.
+type producerHistory struct {
+	cfg  *Config
+	deps *Deps
+
+	mu     sync.RWMutex
+	tables map[storage.RangeID]*kept // from the last segment of each range that this process was the primary of
+}
+
+// cacheTable saves the final table of a fenced segment, so that its successor need not read it back.
+func (h *producerHistory) cacheTable(k *kept) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.tables[k.id.Range] = k
+}
+
+// forgetTables drops the tables that nobody needs any more.
+func (h *producerHistory) forgetTables(now time.Time) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for id, k := range h.tables {
+		if now.Sub(k.at) > rememberFor {
+			delete(h.tables, id)
+		}
+	}
+}
+
+// tableBefore is the table with which the segment of a primary begins.
+func (h *producerHistory) tableBefore(ctx context.Context, p *primary) (*producers.Table, error) {
+	t, err := h.deps.Topic(ctx, p.id.Range.Topic, func(t *metadata.Topic) bool { return t.Segment(p.id) != nil })
+	if err != nil {
+		return nil, err
+	}
+	// Clocks may be set: between two segments the coordinator's count, and from the opening on the time that has passed.
+	now := t.Segment(p.id).CreateTime + storage.Time(h.deps.Now().Sub(p.opened))
+	table, err := h.tableOf(ctx, t, t.Range(p.id.Range), p.id.Seq, now, map[storage.RangeID]*producers.Table{})
+	if err != nil {
+		return nil, err
+	}
+	return producers.Join(p.slice, table), nil
+}
+
+// tableOf is the table of a range at the end of its last segment with records before the one of this number; if there is none, that of its parents. known are those of
+// ranges that were looked at: after splits and merges many ways lead to one.
+func (h *producerHistory) tableOf(ctx context.Context, t *metadata.Topic, r *metadata.Range, before uint32, now storage.Time, known map[storage.RangeID]*producers.Table) (*producers.Table, error) {
+	for _, seg := range slices.Backward(r.Closed) {
+		switch {
+		case seg.ID.Seq >= before || !seg.HasData():
+		case seg.CreateTime == 0, seg.DeleteTime() != 0, now-seg.SealTime > storage.Time(max(rememberFor, h.cfg.ProducerExpiry)): // a restore has brought it back, or retention takes it
+			return producers.NewTable(), nil
+		default:
+			expired := len(seg.Replicas) == 0 && now-seg.SealTime > storage.Time(h.cfg.ProducerExpiry)
+			return h.readTable(ctx, seg, expired)
+		}
+	}
+	var all []*producers.Table
+	for _, parent := range r.Parents {
+		from, table := t.Range(parent.Range), known[parent.Range]
+		if from == nil {
+			continue
+		}
+		if table == nil {
+			var err error
+			if table, err = h.tableOf(ctx, t, from, from.NextSegment, now, known); err != nil {
+				return nil, err
+			}
+			known[parent.Range] = table
+		}
+		all = append(all, table)
+	}
+	return producers.Join(r.Slice, all...), nil
+}
+
+// readTable is the table at the recorded end of a closed segment, and no other: a copy may hold more, of which nothing counts.
+// If the producers have expired and the segment is evicted, they are read only as far as the bucket answers.
+func (h *producerHistory) readTable(ctx context.Context, seg *metadata.Segment, expired bool) (*producers.Table, error) {
+	end, size, _ := seg.Remaining()
+	h.mu.RLock()
+	k := h.tables[seg.ID.Range]
+	h.mu.RUnlock()
+	if k != nil && k.id == seg.ID && k.end == end {
+		return k.table, nil
+	}
+	// The table is written again and again: not all of a large segment has to be read.
+	offsets := uint64(end.Next() - seg.Base)
+	span := offsets
+	if parts := size / uint64(h.cfg.TableEvery); parts > 2 {
+		span = max(1, offsets/parts)
+	}
+	for {
+		span = min(span, offsets)
+		table, whole, err := h.scan(ctx, seg, end.Next()-storage.Offset(span), end, expired)
+		if err != nil || whole || span == offsets {
+			return table, err
+		}
+		span *= 2
+	}
+}
+
+// scan makes the table of what lies between from and end. whole reports whether another table was among it.
+func (h *producerHistory) scan(ctx context.Context, seg *metadata.Segment, from storage.Offset, end storage.End,
+	expired bool) (table *producers.Table, whole bool, err error) {
+	table = producers.NewTable()
+	var room []byte
+	alloc := func(n int) []byte {
+		room = slices.Grow(room[:0], n)
+		return room[:n]
+	}
+	for end.Holds(from) {
+		read, cancel := ctx, func() {}
+		if expired {
+			read, cancel = context.WithTimeout(ctx, expiredTimeout)
+		}
+		batches, _, err := h.deps.ReadClosed(read, seg, from, tablePage, alloc)
+		cancel()
+		if err != nil {
+			if errors.Is(err, storage.ErrUnavailable) && !expired || ctx.Err() != nil {
+				return nil, false, err
+			}
+			// No copy will ever verify, or the producers have expired: the range must not wait.
+			// What is sent again of that part is stored again.
+			h.deps.Logger.WarnContext(ctx, "producers of an unreadable segment are not known", "segment", seg.ID.String(), "error", err)
+			return table, true, nil
+		}
+		for i := range batches {
+			b := &batches[i]
+			isTable, err := table.Read(seg.ID.Range, &b.Header, b.Data)
+			if err != nil {
+				return nil, false, fmt.Errorf("segment %s at %d: %w", seg.ID, b.Header.Base, err)
+			}
+			whole, from = whole || isTable, b.Header.End().Next()
+		}
+	}
+	return table, whole, nil
+}
+
+// holds reports by nil that what lies at a place of a closed segment is as safe as if it was appended again: by as many disks, or in a bucket.
+func (h *producerHistory) holds(ctx context.Context, at producers.Place, quorum int) error {
+	t, err := h.deps.Topic(ctx, at.Range.Topic, func(*metadata.Topic) bool { return true })
+	if err != nil {
+		return fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
+	}
+	r := t.Range(at.Range)
+	if r == nil || at.Last < r.Start { // retention has taken it since
+		return nil
+	}
+	seg := r.SegmentAt(at.Last)
+	if seg == nil {
+		return fmt.Errorf("it was written to a segment that is not on record: %w", storage.ErrOutcomeUnknown)
+	}
+	end, _, _ := seg.Remaining()
+	switch {
+	case !end.Holds(at.Last):
+		return fmt.Errorf("it was written, and given up with segment %s: %w", seg.ID, storage.ErrOutcomeUnknown)
+	case seg.Object != nil, !seg.Thin && seg.SealReason != metadata.SealOperator:
+		return nil
+	}
+	whole := 0
+	for _, b := range seg.Replicas {
+		if h.copyIsWhole(ctx, b, seg.ID, end) {
+			whole++
+		}
+	}
+	if whole < min(quorum, int(seg.Quorum)) {
+		return fmt.Errorf("it was written, and so far lies on %d disks: %w", whole, storage.ErrOutcomeUnknown)
+	}
+	return nil
+}
+
+// copyIsWhole asks a broker whether its copy of a segment is sealed at an end.
+func (h *producerHistory) copyIsWhole(ctx context.Context, b storage.BrokerID, id storage.SegmentID, end storage.End) bool {
+	if b == h.cfg.Self {
+		info, err := h.deps.Store.Info(id)
+		return err == nil && info.State == "sealed" && info.End == end && info.Damaged == nil
+	}
+	there, err := wire.NewRemote(h.deps.Peers, b)
+	if err != nil {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, answerIn)
+	defer cancel()
+	sealed, err := there.SealedAt(ctx, id)
+	return err == nil && sealed == end
+}

@@ -1,0 +1,113 @@
+// Package router sends appends and reads to the broker that can serve them, so that any broker can accept any client request.
+//
+// An open segment is written and read at its primary. A sealed segment is read from the nearest replica, or else from object storage. Appends to a remote primary are batched (forward.go), and consumers that wait on the same remote segment share one long poll (tails.go).
+//
+// Run owns all goroutines. A Router keeps no durable state and is safe for concurrent use.
+package router
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/tasks"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/rangelog/reader"
+	"github.com/malachilog/malachi/storage/replication"
+)
+
+// Config holds the settings of a Router.
+type Config struct {
+	Self storage.BrokerID
+	Boot storage.Boot
+	// ProduceDeadline is how long a remote primary may take to commit a batch. Default 5 s.
+	ProduceDeadline time.Duration
+}
+
+// Local serves the segments whose primary is this broker. See replica.Service for the contracts.
+type Local interface {
+	Append(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error
+	ReadCommitted(id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, storage.End, error)
+	Committed(storage.SegmentID) (storage.End, error)
+	Contact(context.Context, storage.SegmentID) error
+	OffsetAt(storage.SegmentID, storage.Time) (storage.Offset, error)
+	Watch(storage.SegmentID, chan<- struct{}) (cancel func())
+}
+
+// Store reads this broker's replicas of sealed segments.
+type Store interface {
+	Read(id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, error)
+}
+
+// Cold reads sealed segments from their objects. storage.ErrUnavailable: there is none.
+type Cold interface {
+	Read(ctx context.Context, seg *metadata.Segment, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, error)
+	OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error)
+}
+
+// Deps are the collaborators of a Router. The functions must not block.
+type Deps struct {
+	Local Local
+	Store Store
+	Peers *rpc.Peers
+	// Cold is nil without tiered storage.
+	Cold Cold
+	// Impaired reports whether a call to a broker is likely to fail.
+	Impaired func(storage.BrokerID) bool
+	// Damaged is called when the local replica of a sealed segment is corrupt or missing.
+	Damaged func(storage.SegmentID)
+	// AskPass asks the coordinator to seal a segment.
+	AskPass func(storage.SegmentID, replication.Reason)
+}
+
+// Router locates the replicas of a segment from its metadata and calls them.
+type Router struct {
+	cfg   Config
+	deps  Deps
+	work  *tasks.Group
+	tails *tails
+
+	mu         sync.Mutex
+	forwarders map[line]*forwarder
+}
+
+// New returns a router. It does no I/O.
+func New(cfg Config, deps Deps) *Router {
+	cfg.ProduceDeadline = cmp.Or(cfg.ProduceDeadline, 5*time.Second)
+	r := &Router{cfg: cfg, deps: deps, work: tasks.NewGroup(), forwarders: map[line]*forwarder{}}
+	r.tails = &tails{ask: r.tail, start: r.work.Start, of: map[storage.SegmentID]*tail{}}
+	return r
+}
+
+// pruneInterval is how often idle per-segment forwarders are removed.
+const pruneInterval = 250 * time.Millisecond
+
+// Run blocks until ctx is done and all goroutines have returned. Forwarded appends that are still in flight then have an unknown outcome.
+func (r *Router) Run(ctx context.Context) {
+	defer r.work.Stop()
+	for pause.For(ctx, pruneInterval) == nil {
+		r.joinLines(time.Now())
+	}
+}
+
+// Append is Service.Append at the segment's primary, wherever that is. Refusals of another broker come by done.
+func (r *Router) Append(seg *metadata.Segment, b []byte, done func(wire.Appended, error)) error {
+	if seg.Primary() == r.cfg.Self {
+		return r.deps.Local.Append(seg.ID, b, done)
+	}
+	return r.forward(seg.Primary(), seg.ID, b, done)
+}
+
+// suspect asks for a pass over a segment that somebody could not read or write for want of its primary: it does not answer, or answers that it does not serve it,
+// as after a restart. Whether that is so is found out by the pass.
+func (r *Router) suspect(id storage.SegmentID, err error) {
+	if errors.Is(err, storage.ErrUnavailable) || errors.Is(err, storage.ErrStaleRoute) {
+		r.deps.AskPass(id, replication.ReasonPrimaryGone)
+	}
+}
