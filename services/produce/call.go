@@ -188,18 +188,9 @@ func (c *call) hear() {
 		case a.err == nil:
 			a.w.at, a.w.known = a.at, a.known
 			c.end(a.w, written, nil)
-		case c.mayResend(a.err):
-			a.w.err = a.err
+		case c.handleFailure(a.w, a.err, stageCommit):
 			a.w.data = bytes.Clone(a.w.data) // the next primary stamps it, and this one may still be sending it to its followers
 			c.sendAgain(a.w)
-		case errors.Is(a.err, storage.ErrOutcomeUnknown):
-			c.end(a.w, unknown, a.err)
-		case errors.Is(a.err, storage.ErrResplit):
-			c.halve(a.w)
-		case errors.Is(a.err, storage.ErrUnavailable):
-			c.refuse(a.w, blocked(a.err))
-		default:
-			c.refuse(a.w, a.err)
 		}
 	}
 	c.answers = c.answers[:0]
@@ -218,18 +209,7 @@ func (c *call) goOn(f found) {
 			return false
 		}
 		w.seeks, w.next = false, f.head
-		switch {
-		case f.err == nil:
-			return false
-		case errors.Is(f.err, storage.ErrUnavailable) && !c.strict:
-			c.refuse(w, blocked(f.err))
-		case c.mayResend(f.err):
-			w.err = f.err
-			return false
-		default:
-			c.refuse(w, f.err)
-		}
-		return true
+		return f.err != nil && !c.handleFailure(w, f.err, stageLookup)
 	})
 }
 

@@ -6,11 +6,9 @@ import (
 	"fmt"
 	"time"
 
-	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/wire"
-	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
@@ -20,42 +18,6 @@ const headWait = 100 * time.Millisecond
 
 // maxSeekers bounds for how many ranges a request looks for the next segment at once.
 const maxSeekers = 8
-
-// errNoHead refuses a batch that no primary took before the deadline.
-var errNoHead = fmt.Errorf("no head took the batch within the deadline: %w", storage.ErrUnavailable)
-
-// errBehind refuses a batch that was not sent, because it would have overtaken one that no primary has answered for.
-var errBehind = fmt.Errorf("an earlier batch of the request has had no answer within the deadline: %w", storage.ErrUnavailable)
-
-// late is errNoHead with what refused the batch last, if anything did.
-func late(last error) error {
-	if last == nil {
-		return errNoHead
-	}
-	return fmt.Errorf("%w: %w", errNoHead, last)
-}
-
-// blocked refuses a batch whose range takes none now, and says why.
-func blocked(why error) error {
-	return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: "the range takes nothing now", Retry: headWait, Cause: why}
-}
-
-// mayResend reports whether an error proves that nothing was appended, and the
-// batch may succeed in the range's next segment or in other ranges.
-func (c *call) mayResend(err error) bool {
-	if errors.Is(err, storage.ErrOutcomeUnknown) {
-		return false
-	}
-	if c.strict && errors.Is(err, storage.ErrUnavailable) {
-		return true
-	}
-	for _, e := range []error{storage.ErrFenced, storage.ErrSealed, storage.ErrStaleRoute, storage.ErrStaleBoot, storage.ErrUnknownSegment} {
-		if errors.Is(err, e) {
-			return true
-		}
-	}
-	return false
-}
 
 // send takes a write down to the range that owns it: in parts, if it straddles ranges. A write that its range does not take now is sent again: the others do not wait for
 // it.
@@ -90,16 +52,8 @@ func (c *call) send(ctx context.Context, w *write) {
 		c.seek(ctx, r, w, true)
 		return
 	}
-	err = c.hand(ctx, r, head, w)
-	switch {
-	case err == nil:
-	case errors.Is(err, storage.ErrResplit):
-		c.halve(w)
-	case c.mayResend(err):
-		w.err = err
-		c.seek(ctx, r, w, !sure && (errors.Is(err, storage.ErrStaleRoute) || errors.Is(err, storage.ErrUnknownSegment)))
-	default:
-		c.refuse(w, err)
+	if err := c.hand(ctx, r, head, w); err != nil && c.handleFailure(w, err, stageSubmit) {
+		c.seek(ctx, r, w, !sure && isNotServed(err))
 	}
 }
 
@@ -210,7 +164,7 @@ func (c *call) seek(ctx context.Context, r *metadata.Range, w *write, ensure boo
 		if errors.Is(f.err, storage.ErrOutcomeUnknown) { // of opening the segment: the batch was not sent
 			f.err = fmt.Errorf("%s: %w", f.err.Error(), storage.ErrUnavailable)
 		}
-		if !ensure || c.mayResend(f.err) {
+		if !ensure || classify(f.err, stageLookup, c.strict) == actionRetry {
 			c.awaitHead(ctx, r)
 		}
 		c.mu.Lock()

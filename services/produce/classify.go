@@ -1,0 +1,100 @@
+package produce
+
+import (
+	"errors"
+	"fmt"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+)
+
+// errNoHead refuses a batch that no primary took before the deadline.
+var errNoHead = fmt.Errorf("no head took the batch within the deadline: %w", storage.ErrUnavailable)
+
+// errBehind refuses a batch that was not sent, because it would have overtaken one that no primary has answered for.
+var errBehind = fmt.Errorf("an earlier batch of the request has had no answer within the deadline: %w", storage.ErrUnavailable)
+
+// late is errNoHead with what refused the batch last, if anything did.
+func late(last error) error {
+	if last == nil {
+		return errNoHead
+	}
+	return fmt.Errorf("%w: %w", errNoHead, last)
+}
+
+// blocked refuses a batch whose range takes none now, and says why.
+func blocked(why error) error {
+	return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: "the range takes nothing now", Retry: headWait, Cause: why}
+}
+
+// stage is the step at which a write failed.
+type stage int
+
+const (
+	stageLookup stage = iota // finding the open segment of its range
+	stageSubmit              // submitting it to the primary; nothing was appended
+	stageCommit              // waiting for the primary's result
+)
+
+// action is what a request does with a write that failed.
+type action int
+
+const (
+	actionReject  action = iota // fail it with the error as is
+	actionBlocked               // fail it with RANGE_BLOCKED
+	actionUnknown               // report that it may be stored
+	actionSplit                 // send its halves separately
+	actionRetry                 // nothing was appended, and another segment or range may accept it
+)
+
+// classify decides what an error means for a write. An error can match several sentinels, so the order of the cases matters. In particular, a write with an unknown outcome is never retried. A strict request waits for an unavailable range instead of failing.
+func classify(err error, at stage, strict bool) action {
+	unavailable := errors.Is(err, storage.ErrUnavailable)
+	mayBeStored := errors.Is(err, storage.ErrOutcomeUnknown)
+	switch {
+	case mayBeStored && at == stageCommit:
+		return actionUnknown
+	case mayBeStored:
+		return actionReject
+	case errors.Is(err, storage.ErrResplit) && at != stageLookup:
+		return actionSplit
+	case unavailable && strict:
+		return actionRetry
+	case unavailable && at == stageLookup:
+		return actionBlocked
+	case isSegmentGone(err):
+		return actionRetry
+	case unavailable && at == stageCommit:
+		return actionBlocked
+	}
+	return actionReject
+}
+
+// isSegmentGone reports whether the segment that a write was routed to does not accept appends.
+func isSegmentGone(err error) bool {
+	return isNotServed(err) || errors.Is(err, storage.ErrFenced) || errors.Is(err, storage.ErrSealed) || errors.Is(err, storage.ErrStaleBoot)
+}
+
+// isNotServed reports whether the primary does not serve the segment, which takes the coordinator to fix.
+func isNotServed(err error) bool {
+	return errors.Is(err, storage.ErrStaleRoute) || errors.Is(err, storage.ErrUnknownSegment)
+}
+
+// handleFailure finishes or splits a failed write. If it returns true, the caller must schedule a retry.
+func (c *call) handleFailure(w *write, err error, at stage) (retry bool) {
+	switch classify(err, at, c.strict) {
+	case actionRetry:
+		w.err = err
+		return true
+	case actionSplit:
+		c.halve(w)
+	case actionUnknown:
+		c.end(w, unknown, err)
+	case actionBlocked:
+		c.refuse(w, blocked(err))
+	case actionReject:
+		c.refuse(w, err)
+	}
+	return false
+}
