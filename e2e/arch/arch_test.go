@@ -70,7 +70,7 @@ func service(path string) string {
 
 // services that may be imported by other services: vocabulary of the wire, of the metadata, of placement, and of what telemetry binds. All others meet in
 // services/broker.
-var shared = []string{"services/rpc", "services/rpc/codec", "services/controlplane", "services/controlplane/metadata", "services/controlplane/root", "services/controlplane/watch", "services/replica", "services/replica/heal", "services/replica/wire",
+var shared = []string{"services/rpc", "services/rpc/codec", "services/controlplane", "services/controlplane/metadata", "services/controlplane/root", "services/controlplane/watch", "services/replica", "services/repair", "services/repair/heal", "services/transport", "services/replica/wire",
 	"services/placement", "services/tier", "services/tier/restore", "services/tier/sweep"}
 
 func violations(all []pkg) (out []string) {

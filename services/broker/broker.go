@@ -29,8 +29,9 @@ import (
 	"github.com/malachilog/malachi/services/founding"
 	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/produce"
+	"github.com/malachilog/malachi/services/repair"
+	"github.com/malachilog/malachi/services/repair/heal"
 	"github.com/malachilog/malachi/services/replica"
-	"github.com/malachilog/malachi/services/replica/heal"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/router"
 	"github.com/malachilog/malachi/services/rpc"
@@ -62,6 +63,7 @@ type Broker struct {
 	copies    *heal.Copies
 	router    *router.Router
 	coord     *coordinator.Coordinator
+	repair    *repair.Service
 	tier      *tier.Service
 	founding  *founding.Service
 	met       founding.Outcome // how this start came to its cluster
@@ -243,11 +245,17 @@ func (b *Broker) compose(context.Context) error {
 		Self: b.self, Store: b.store, Objects: b.tier.Buckets, Logger: b.log, Peer: func(id storage.BrokerID) (heal.Peer, error) { return wire.NewRemote(b.net.peers, id) },
 	})
 	b.coord = coordinator.New(coordinator.Config{Self: b.self, Boot: b.boot, EagerHeads: b.cfg.EagerHeads, SplitAfter: b.cfg.SplitAfter}, coordinator.Deps{
-		ControlPlane: b.cp, Brokers: b.brokers, Absent: b.absent, Peers: b.net.peers, Copies: b.copies, Local: b.replicas, Store: b.store, Logger: b.log, Replicas: b.way,
-		Farewell: b.tier.Manifests.Farewell, CheckObject: b.tier.Audit.Spares,
+		ControlPlane: b.cp, Brokers: b.brokers, Peers: b.net.peers, Local: b.replicas, Store: b.store, Logger: b.log,
+		Replicas:           func(id storage.BrokerID) coordinator.Replicas { return b.way(id) },
+		BeforeTopicRemoval: b.tier.Manifests.Farewell,
+	})
+	b.repair = repair.New(repair.Config{Self: b.self, Boot: b.boot}, repair.Deps{
+		ControlPlane: b.cp, Coordinator: b.coord, Brokers: b.brokers, Absent: b.absent, Peers: b.net.peers,
+		Copies: b.copies, Local: b.replicas, Store: b.store, Logger: b.log, CheckObject: b.tier.Audit.Spares,
+		Replicas: func(id storage.BrokerID) repair.Replicas { return b.way(id) },
 	})
 	b.router = router.New(router.Config{Self: b.self, Boot: b.boot}, router.Deps{
-		Local: b.replicas, Store: b.store, Peers: b.net.peers, Cold: b.tier.Buckets, Impaired: b.isImpaired, Damaged: b.coord.Damaged, AskPass: b.coord.AskPass,
+		Local: b.replicas, Store: b.store, Peers: b.net.peers, Cold: b.tier.Buckets, Impaired: b.isImpaired, Damaged: b.repair.Upkeep.Damaged, AskPass: b.coord.AskPass,
 	})
 	traceWrite, traceRead := b.telemetry.Traces()
 	pages := fetch.New(fetch.Deps{
@@ -272,7 +280,7 @@ func (b *Broker) compose(context.Context) error {
 			st := b.tier.Status()
 			return telemetry.Tier{WaitingBytes: st.Bytes, StoredBytes: st.TieredBytes, Oldest: st.Oldest, Missing: st.Missing, Trusted: st.Clock == ""}
 		},
-		Short:           func() (int, int64) { s := b.coord.Shortage(true); return s.Segments + s.Open, s.Missing },
+		Short:           func() (int, int64) { s := b.repair.Shortage(true); return s.Segments + s.Open, s.Missing },
 		Blocked:         func() int { return len(b.coord.AllBlocked()) },
 		Lags:            b.replicas.Lags,
 		Groups:          b.groupLags,
@@ -318,8 +326,14 @@ func (b *Broker) stillOpen(ctx context.Context, topic string, id storage.Segment
 	return t.UID == id.Range.Topic && seg != nil && seg.State == metadata.SegmentOpen, nil
 }
 
+// replicaClient is the local replica service or a client for a remote one.
+type replicaClient interface {
+	coordinator.Replicas
+	repair.Replicas
+}
+
 // way is the path to a broker's replicas, or nil if no address of it is known.
-func (b *Broker) way(id storage.BrokerID) coordinator.Replicas {
+func (b *Broker) way(id storage.BrokerID) replicaClient {
 	if id == b.self {
 		return b.replicas
 	}

@@ -54,7 +54,7 @@ func (l local) TopicName(uid storage.TopicUID) string {
 
 // Copies is what is short of copies, over all topics.
 func (l local) Copies() *v1.Copies {
-	s := l.b.coord.Shortage(false)
+	s := l.b.repair.Shortage(false)
 	return &v1.Copies{
 		ShortSegments: int64(s.Segments), MissingBytes: s.Missing, Coming: int64(s.Coming), ComingBytes: s.ComingBytes, ShortOpen: int64(s.Open),
 	}
@@ -198,7 +198,7 @@ func (l local) Replace(ctx context.Context, ids ...storage.RangeID) ([]storage.R
 
 // Resolve is coordinator.Resolve in the words of the API.
 func (l local) Resolve(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (admin.Resolution, error) {
-	res, err := l.b.coord.Resolve(ctx, id, lostFrom, giveUp)
+	res, err := l.b.repair.Resolve(ctx, id, lostFrom, giveUp)
 	if err != nil {
 		return admin.Resolution{}, err
 	}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/services/coordinator"
+	"github.com/malachilog/malachi/services/repair"
 	"github.com/malachilog/malachi/services/replica"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/transport"
@@ -176,7 +177,7 @@ func (n *network) registered(b *Broker) {
 		intrav1connect.RegisterGroupServiceHandler(s, groupServer{b})
 		intrav1connect.RegisterReplicaServiceHandler(s, replica.NewServer(b.replicas, b.tier.Audit.SeeObject))
 		intrav1connect.RegisterHealthServiceHandler(s, b.health)
-		intrav1connect.RegisterCoordinatorServiceHandler(s, coordinator.NewServer(b.coord))
+		intrav1connect.RegisterCoordinatorServiceHandler(s, coordinatorServer{coordinator.NewServer(b.coord), repair.ResolveHandler{Service: b.repair}})
 	}))
 }
 
@@ -195,4 +196,10 @@ func (n *network) close() (errs []error) {
 		}
 	}
 	return errs
+}
+
+// coordinatorServer combines the handlers of intrav1connect.CoordinatorServiceHandler.
+type coordinatorServer struct {
+	*coordinator.Server
+	repair.ResolveHandler
 }

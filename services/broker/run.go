@@ -39,6 +39,7 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	defer stopLoops()
 	loops, loopsCtx := errgroup.WithContext(loopsCtx)
 	loops.Go(func() error { return b.coord.Run(loopsCtx) })
+	loops.Go(func() error { return b.repair.Run(loopsCtx) })
 	loops.Go(func() error { return b.cp.Run(loopsCtx) })
 	loops.Go(func() error { return b.replicas.Run(loopsCtx) })
 	loops.Go(func() error { b.router.Run(loopsCtx); return nil })
@@ -265,7 +266,7 @@ func (b *Broker) Ready() error {
 		return errors.New("no metadata group has a leader that this broker can reach")
 	case b.store.Failed() != nil:
 		return errors.New("storage has failed")
-	case !b.coord.Settled():
+	case !b.repair.Upkeep.Settled():
 		return errors.New("replicas of the last start are being verified")
 	case b.diskFull():
 		free, _ := b.disk()

@@ -92,7 +92,7 @@ type copies struct {
 func (c copies) Check(seg *metadata.Segment) error { return c.b.copies.CheckCopy(seg, nil) }
 
 // Damaged implements tier.Disk.
-func (c copies) Damaged(id storage.SegmentID) { c.b.coord.Damaged(id) }
+func (c copies) Damaged(id storage.SegmentID) { c.b.repair.Upkeep.Damaged(id) }
 
 // Drop implements tier.Disk.
 func (c copies) Drop(ctx context.Context, id storage.SegmentID) error {

@@ -42,7 +42,7 @@ func (c *Coordinator) AllBlocked() map[storage.RangeID]string {
 		all[id] = c.Blocked(id)
 	}
 	brokers := c.known()
-	for t := range c.topics(true) {
+	for t := range c.topics() {
 		for _, r := range t.Owners() {
 			if r.Open != nil && all[r.ID] == "" {
 				all[r.ID] = c.explainHead(r.Open, brokers[r.Open.Primary()])

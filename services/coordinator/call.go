@@ -121,9 +121,7 @@ var requested = []replication.Reason{
 const askEvery = 500 * time.Millisecond
 
 // AskPass asks the coordinator of a segment, which may be this broker, for a pass. It does not block, and asking again costs nothing.
-func (c *Coordinator) AskPass(id storage.SegmentID, why replication.Reason) { c.askPass(id, why) }
-
-func (c *Coordinator) askPass(id storage.SegmentID, why replication.Reason) {
+func (c *Coordinator) AskPass(id storage.SegmentID, why replication.Reason) {
 	c.mu.Lock()
 	now := c.deps.Now()
 	if now.Sub(c.asked[id]) < askEvery {

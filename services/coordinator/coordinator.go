@@ -31,12 +31,10 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
-	"github.com/malachilog/malachi/services/coordinator/desk"
-	"github.com/malachilog/malachi/services/coordinator/growth"
-	"github.com/malachilog/malachi/services/coordinator/upkeep"
+	"github.com/malachilog/malachi/services/coordinator/autosplit"
+	"github.com/malachilog/malachi/services/coordinator/sealqueue"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/services/replica"
-	"github.com/malachilog/malachi/services/replica/heal"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -105,8 +103,6 @@ type Commands interface {
 	OpenSegment(context.Context, metadata.OpenSegment) (*metadata.Segment, error)
 	SealSegment(context.Context, metadata.SealSegment) (controlplane.Sealed, error)
 	ReplaceRanges(context.Context, metadata.ReplaceRanges) (*metadata.Topic, error)
-	UpdateReplicas(context.Context, metadata.UpdateReplicas) (*metadata.Segment, error)
-	ResolveSegment(ctx context.Context, cmd metadata.ResolveSegment) (*metadata.Segment, error)
 	ForgetTopic(ctx context.Context, name string, uid storage.TopicUID) error
 }
 
@@ -117,29 +113,18 @@ type Replicas interface {
 	Drain(context.Context, storage.SegmentID) error
 	Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.Vote, error)
 	Extend(ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End) (storage.End, storage.Digest, error)
-	Seal(context.Context, storage.SegmentID, storage.End, storage.Digest) error
 	Drop(context.Context, storage.SegmentID) error
-	Prefix(ctx context.Context, id storage.SegmentID, limit storage.End) (wire.Prefix, error)
 }
 
 // Local is what only the own broker's replicas are asked for.
 type Local interface {
-	upkeep.Local
 	Serving() []replica.Load
 	Traffic(busy map[storage.RangeID]bool) map[storage.RangeID]replica.Traffic
 	Full() <-chan struct{}
 }
 
-// Copies are the own copies of sealed segments.
-type Copies interface {
-	upkeep.Copies
-	// Assemble says what all copies of a segment and its object hold together.
-	Assemble(ctx context.Context, seg *metadata.Segment) (heal.Assembled, error)
-}
-
 // Store lists what lies on this broker's disk.
 type Store interface {
-	upkeep.Store
 	ListTopic(topic storage.TopicUID) ([]storage.SegmentID, error)
 }
 
@@ -152,17 +137,12 @@ type Deps struct {
 	Brokers func() []placement.Broker
 	// Peers is the way to the other brokers' coordinators.
 	Peers *rpc.Peers
-	// CheckObject returns nil if this broker sees the object of a sealed segment in its bucket, whole as far as the store does not vouch for that, and copies may go behind it now.
-	CheckObject func(context.Context, *metadata.Segment) error
-	// Absent is for how long nothing was seen of a broker.
-	Absent func(storage.BrokerID) time.Duration
-	// Farewell is told of a deleted topic before it is forgotten; if it fails the topic stays and is tried again. Nil: nobody is told.
-	Farewell func(context.Context, *metadata.Topic) error
-	Copies   Copies
-	Local    Local
-	Store    Store
-	Logger   *slog.Logger
-	Now      func() time.Time
+	// BeforeTopicRemoval is told of a deleted topic before it is forgotten; if it fails the topic stays and is tried again. Nil: nobody is told.
+	BeforeTopicRemoval func(context.Context, *metadata.Topic) error
+	Local              Local
+	Store              Store
+	Logger             *slog.Logger
+	Now                func() time.Time
 }
 
 // Coordinator runs the loops. See the package comment.
@@ -171,10 +151,9 @@ type Coordinator struct {
 	deps  Deps
 	log   *slog.Logger
 	once  singleflight.Group // one open or pass per range at a time
-	desk  *desk.Desk
+	desk  *sealqueue.Desk
 	opens chan struct{} // bounds how many segments are opened at once: each takes of what all of them need
 
-	upkeep  *upkeep.Upkeep
 	history history
 
 	mu      sync.Mutex
@@ -198,16 +177,12 @@ func New(cfg Config, deps Deps) *Coordinator {
 		deps.Now = time.Now
 	}
 	c := &Coordinator{
-		cfg: cfg, deps: deps, log: deps.Logger, desk: desk.New(cfg.Workers), opens: make(chan struct{}, cfg.Workers), blocked: map[storage.RangeID]string{},
+		cfg: cfg, deps: deps, log: deps.Logger, desk: sealqueue.New(cfg.Workers), opens: make(chan struct{}, cfg.Workers), blocked: map[storage.RangeID]string{},
 		firsts: make(chan struct{}, cfg.Workers), busy: map[string]bool{}, changes: map[storage.RangeID]chan struct{}{},
 		avoid: map[storage.RangeID]map[storage.BrokerID]time.Time{}, history: history{settle: cfg.SettleTime, rolled: map[storage.RangeID]time.Time{}},
 		asked: map[storage.SegmentID]time.Time{}, unconfirmed: map[storage.SegmentID]string{},
 		failingSince: map[storage.BrokerID]time.Time{},
 	}
-	c.upkeep = upkeep.New(upkeep.Deps{
-		Self: cfg.Self, Boot: cfg.Boot, ControlPlane: deps.ControlPlane, Topics: c.topics(false), Own: deps.Replicas(cfg.Self), Local: deps.Local, Copies: deps.Copies,
-		Store: deps.Store, AskPass: c.AskPass, Logger: deps.Logger,
-	})
 	return c
 }
 
@@ -215,12 +190,9 @@ func New(cfg Config, deps Deps) *Coordinator {
 func (c *Coordinator) Run(ctx context.Context) error {
 	g, ctx := c.begin(ctx)
 	g.Go(func() error { c.reconcileLoop(ctx); return nil })
-	g.Go(func() error { return c.upkeep.Run(ctx) })
 	g.Go(func() error { c.rollLoop(ctx); return nil })
-	g.Go(func() error { c.copiesLoop(ctx); return nil })
-	g.Go(func() error { c.dropLoop(ctx); return nil })
 	g.Go(func() error {
-		growth.New(c.cfg.SplitAfter, growth.Deps{Traffic: c.deps.Local.Traffic, Rates: c.rates, Split: c.grow, Now: c.deps.Now}).Run(ctx)
+		autosplit.New(c.cfg.SplitAfter, autosplit.Deps{Traffic: c.deps.Local.Traffic, Rates: c.rates, Split: c.grow, Now: c.deps.Now}).Run(ctx)
 		return nil
 	})
 	return g.Wait()
@@ -290,13 +262,9 @@ func (c *Coordinator) leads(uid storage.TopicUID) bool {
 	return ok && b == c.cfg.Self
 }
 
-// known are the brokers by id. One that is not registered counts as absent.
+// known returns the registered brokers by id.
 func (c *Coordinator) known() map[storage.BrokerID]placement.Broker {
-	out := map[storage.BrokerID]placement.Broker{}
-	for _, b := range c.deps.Brokers() {
-		out[b.ID] = b
-	}
-	return out
+	return placement.ByID(c.deps.Brokers())
 }
 
 // bootOf is the registered boot of a broker; 0 if it is not registered.
@@ -309,20 +277,14 @@ func (c *Coordinator) bootOf(b storage.BrokerID) storage.Boot {
 }
 
 // topics are the topics that this broker knows of, or only those that it leads.
-func (c *Coordinator) topics(led bool) iter.Seq[*metadata.Topic] {
+func (c *Coordinator) topics() iter.Seq[*metadata.Topic] {
 	return func(yield func(*metadata.Topic) bool) {
 		for _, v := range c.deps.ControlPlane.Vnodes() {
 			for _, t := range c.deps.ControlPlane.CachedTopics(v) {
-				if (!led || c.leads(t.UID)) && !yield(t) {
+				if c.leads(t.UID) && !yield(t) {
 					return
 				}
 			}
 		}
 	}
 }
-
-// Settled reports whether every replica that this broker found at its start has been looked at: those of open segments follow again.
-func (c *Coordinator) Settled() bool { return c.upkeep.Settled() }
-
-// Damaged tells that the own copy of a sealed segment did not verify. It does not block.
-func (c *Coordinator) Damaged(id storage.SegmentID) { c.upkeep.Damaged(id) }

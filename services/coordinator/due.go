@@ -24,7 +24,7 @@ type situation struct {
 // while there are no brokers for the next one. What only its primary knows (size, age, want of a quorum) comes by RequestPass.
 func (s *situation) due(seg *metadata.Segment) replication.Reason {
 	primary := s.brokers[seg.Primary()]
-	there, writable := able(seg.Replicas, s.brokers)
+	there, writable := placement.CountAvailable(seg.Replicas, s.brokers)
 	switch {
 	case s.boot != seg.PrimaryBoot():
 		return replication.ReasonRestart
@@ -46,7 +46,7 @@ func (s *situation) due(seg *metadata.Segment) replication.Reason {
 	if err != nil {
 		return ""
 	}
-	_, writable = able(next, s.brokers)
+	_, writable = placement.CountAvailable(next, s.brokers)
 	switch {
 	case draining, impaired && writable >= policy.Quorum() && s.brokers[next[0]].Writable():
 		return replication.ReasonDrain
@@ -54,19 +54,6 @@ func (s *situation) due(seg *metadata.Segment) replication.Reason {
 		return replication.ReasonUnderReplicated
 	}
 	return ""
-}
-
-// able counts who of a set can follow, and who of them is writable.
-func able(set []storage.BrokerID, brokers map[storage.BrokerID]placement.Broker) (there, writable int) {
-	for _, id := range set {
-		if b, known := brokers[id]; known && !b.Absent && !b.Failed {
-			there++
-			if b.Writable() {
-				writable++
-			}
-		}
-	}
-	return there, writable
 }
 
 // rollEvery bounds how often a range is rolled because its set is too small (INV-M8).
@@ -153,4 +140,9 @@ func (h *history) failedFor(b storage.BrokerID, now time.Time) time.Duration {
 		return now.Sub(since)
 	}
 	return 0
+}
+
+// StorageFailedFor returns how long the storage of a broker has been known to have failed, or 0.
+func (c *Coordinator) StorageFailedFor(b storage.BrokerID) time.Duration {
+	return c.history.failedFor(b, c.deps.Now())
 }

@@ -1,8 +1,12 @@
 package coordinator
 
 import (
+	"context"
 	"testing"
+	"testing/synctest"
+	"time"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/placement"
@@ -58,4 +62,142 @@ func TestWhatIsDueForAPass(t *testing.T) {
 			t.Errorf("%s: %q, want %q", c.name, got, c.want)
 		}
 	}
+}
+
+// flap has broker C come and go, each for as long, for ten minutes, and counts how often the range's set is found wanting.
+func flap(w *world, c *Coordinator, r *metadata.Range, every time.Duration) (rolls int) {
+	for i := range int(10 * time.Minute / every) {
+		w.Do(func() { w.Absent[brokerC] = time.Duration(i % 2) })
+		for range int(every / time.Second) {
+			after(time.Second)
+			c.history.note(c.deps.Brokers(), c.deps.Now())
+			if why := c.due(r, c.known()); why == replication.ReasonUnderReplicated {
+				rolls++
+			}
+		}
+	}
+	return rolls
+}
+
+// TestFlappingBrokerMovesNothing: a set that is too small is rolled once enough brokers have been there for a while, not each time that one shows up, and not
+// again within ten minutes.
+func TestFlappingBrokerMovesNothing(t *testing.T) {
+	inv.Covers(t, "INV-M8")
+	bubble(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		c := w.coordinator()
+		topic := w.AddTopic("t")
+		w.AddOpen(topic, 2, brokerA, brokerB)
+		r := w.Topic(topic.UID).Owners()[0]
+		if n := flap(w, c, r, 20*time.Second); n != 0 {
+			t.Errorf("rolled %d times for a broker that comes for 20 s at a time", n)
+		}
+		if n := flap(w, c, r, 90*time.Second); n != 1 {
+			t.Errorf("rolled %d times in ten minutes for a broker that comes for 90 s at a time", n)
+		}
+		w.Do(func() { w.Absent[brokerC] = 0 })
+		rolled := time.Now()
+		for c.due(r, c.known()) == "" {
+			after(time.Second)
+			c.history.note(c.deps.Brokers(), c.deps.Now())
+			if time.Since(rolled) > 20*time.Minute {
+				t.Fatal("the set stays too small although the broker is back for good")
+			}
+		}
+	})
+}
+
+// TestActivatedBrokerIsUsedAtOnce: that is an operator's order, too. Sets that a drain has left too small are rolled when it ends, each time.
+func TestActivatedBrokerIsUsedAtOnce(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		c := w.coordinator()
+		topic := w.AddTopic("t")
+		w.AddOpen(topic, 2, brokerA, brokerB)
+		r := w.Topic(topic.UID).Owners()[0]
+		state := func(s root.BrokerState) {
+			w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = s })
+			after(time.Second)
+			c.history.note(c.deps.Brokers(), c.deps.Now())
+		}
+		for range 3 {
+			state(root.BrokerDraining)
+			if why := c.due(r, c.known()); why != "" {
+				t.Fatalf("there is no third broker to take it, and the range is rolled: %s", why)
+			}
+			state(root.BrokerActive)
+			if why := c.due(r, c.known()); why != replication.ReasonUnderReplicated {
+				t.Fatalf("the broker is back by order, and the set stays too small: %q", why)
+			}
+		}
+		if why := c.due(r, c.known()); why != "" {
+			t.Errorf("rolled again: %s", why)
+		}
+	})
+}
+
+// TestPolicyChangeRollsAtOnce: that is an order, not a broker that comes and goes.
+func TestPolicyChangeRollsAtOnce(t *testing.T) {
+	inv.Covers(t, "INV-D11")
+	bubble(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		w.State.Policy.ReplicationFactor = 1
+		c := w.coordinator()
+		topic := w.AddTopic("t")
+		seg := w.AddOpen(topic, 1, brokerA)
+		w.SetReplicationFactor(3)
+		after(time.Second)
+		c.history.note(c.deps.Brokers(), c.deps.Now())
+		r := w.Topic(topic.UID).Owners()[0]
+		if why := c.due(r, c.known()); why != replication.ReasonUnderReplicated {
+			t.Fatalf("wanting %q", why)
+		}
+		// The pass counts by what is recorded with the segment, not by the policy of now: one vote of one is enough.
+		if err := c.pass(t.Context(), seg.ID, replication.ReasonUnderReplicated); err != nil {
+			t.Fatal(err)
+		}
+		if next := w.Topic(topic.UID).Owners()[0].Open; next == nil || next.N() != 3 || next.Quorum != 2 {
+			t.Fatalf("the next segment is %+v", next)
+		}
+	})
+}
+
+// TestRun: the loops find by themselves that a primary has restarted, that its range is blocked, and that it is not any more; they end when told.
+func TestRun(t *testing.T) {
+	inv.Covers(t, "INV-S16", "INV-S11")
+	bubble(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		c := New(Config{Self: brokerA, Boot: 1}, w.deps())
+		seg := w.AddOpen(w.AddTopic("t"), 2, brokerB, brokerA, brokerC)
+		w.Do(func() { w.Brokers[brokerB].Serves = true })
+		ctx, cancel := context.WithCancel(context.WithoutCancel(t.Context()))
+		defer cancel()
+		done := make(chan error, 1)
+		go func() { done <- c.Run(ctx) }()
+		after(10 * time.Second)
+		if w.Segment(seg.ID).State != metadata.SegmentOpen || w.CountFences() > 0 {
+			t.Fatal("all is well, and the segment is not left alone")
+		}
+		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = true, true })
+		w.UpdateBroker(brokerB, func(b *root.Broker) { b.Boot = 2 })
+		after(3 * time.Minute)
+		if len(c.AllBlocked()) != 1 {
+			t.Errorf("blocked: %v", c.AllBlocked())
+		}
+		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = false, false })
+		after(3 * time.Second)
+		if w.Segment(seg.ID).State != metadata.SegmentSealed || len(c.AllBlocked()) > 0 {
+			t.Errorf("the segment is %v; blocked: %v", w.Segment(seg.ID).State, c.AllBlocked())
+		}
+		cancel()
+		synctest.Wait()
+		select {
+		case err := <-done:
+			if err != nil {
+				t.Error(err)
+			}
+		default:
+			t.Error("Run goes on")
+		}
+	})
 }

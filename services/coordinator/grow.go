@@ -4,12 +4,12 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/malachilog/malachi/services/coordinator/growth"
+	"github.com/malachilog/malachi/services/coordinator/autosplit"
 	"github.com/malachilog/malachi/storage"
 )
 
 // rates are what a range of a topic may get before it is split by itself.
-func (c *Coordinator) rates(topic storage.TopicUID) (r growth.Rates) {
+func (c *Coordinator) rates(topic storage.TopicUID) (r autosplit.Rates) {
 	t, ok := c.deps.ControlPlane.CachedTopicByUID(topic)
 	if !ok {
 		return r

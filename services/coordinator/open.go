@@ -108,7 +108,7 @@ func (c *Coordinator) makeHead(ctx context.Context, id storage.RangeID) (*metada
 // elsewhere reports whether a segment that its set has not confirmed is to be closed, and the next one placed elsewhere: another set has fewer of those that
 // failed or a better primary, and this one has had its time.
 func (c *Coordinator) elsewhere(r *metadata.Range, seg *metadata.Segment) bool {
-	policy, err := c.policyOf(r)
+	policy, err := c.NextPolicy(r)
 	if err != nil {
 		return false
 	}

@@ -21,9 +21,9 @@ func TestFirstSegmentIsOpenedWithTheTopic(t *testing.T) {
 			ctx, cancel := context.WithCancel(context.WithoutCancel(t.Context()))
 			done := make(chan error, 1)
 			go func() { done <- c.Run(ctx) }()
-			topic := w.topic("t")
+			topic := w.AddTopic("t")
 			after(5 * time.Second)
-			if open := w.now(topic.UID).Owners()[0].Open; (open != nil) != eager {
+			if open := w.Topic(topic.UID).Owners()[0].Open; (open != nil) != eager {
 				t.Errorf("eager %v: the open segment is %+v", eager, open)
 			}
 			cancel()
@@ -39,15 +39,15 @@ func TestNextSegmentIsOpenedOnce(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		seg := w.open(w.topic("t"), 2, brokerA, brokerB, brokerC)
-		w.do(func() {
-			for _, b := range w.brokers {
-				b.vote, b.slow = rangelog.Vote{End: 10, Pos: 1000, Digest: 77}, 100*time.Millisecond
+		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
+		w.Do(func() {
+			for _, b := range w.Brokers {
+				b.Vote, b.OpenDelay = rangelog.Vote{End: 10, Pos: 1000, Digest: 77}, 100*time.Millisecond
 			}
 		})
 		done := beside(c, seg.ID, replication.ReasonSize)
 		after(50 * time.Millisecond)
-		if s := w.segment(seg.ID); s.State != metadata.SegmentSealed {
+		if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed {
 			t.Fatalf("the pass has not come to the next segment: %+v", s)
 		}
 		head, err := c.ensureHead(t.Context(), seg.ID.Range)
@@ -64,14 +64,14 @@ func TestPrimaryThatCannotOpenIsReplaced(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		seg := w.open(w.topic("t"), 2, brokerB, brokerA, brokerC)
-		w.do(func() { w.brokers[brokerB].opens = storage.ErrUnavailable })
+		seg := w.AddOpen(w.AddTopic("t"), 2, brokerB, brokerA, brokerC)
+		w.Do(func() { w.Brokers[brokerB].OpenErr = storage.ErrUnavailable })
 		if _, err := c.openReplicas(t.Context(), seg); err == nil || c.AllBlocked()[seg.ID.Range] == "" {
 			t.Errorf("open: %v; blocked: %v", err, c.AllBlocked())
 		}
 		c.retryUnconfirmed()
 		after(2 * headPatience)
-		head := w.now(seg.ID.Range.Topic).Owners()[0].Open
+		head := w.Topic(seg.ID.Range.Topic).Owners()[0].Open
 		if head == nil || head.Primary() == brokerB || len(c.AllBlocked()) > 0 {
 			t.Errorf("head: %+v; blocked: %v", head, c.AllBlocked())
 		}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
@@ -142,7 +143,7 @@ func (c *Coordinator) runPass(ctx context.Context, id storage.SegmentID, why rep
 // that the others can seal the segment. Every range would pay it in turn.
 func (p *passRun) chooseTimeout(usual time.Duration, waitsFor ...storage.BrokerID) time.Duration {
 	brokers := p.c.known()
-	_, writable := able(p.seg.Replicas, brokers)
+	_, writable := placement.CountAvailable(p.seg.Replicas, brokers)
 	needed := max(int(p.seg.Quorum), p.seg.N()-int(p.seg.Quorum)+1)
 	if writable >= needed && slices.ContainsFunc(waitsFor, func(b storage.BrokerID) bool { return brokers[b].Degraded }) {
 		return usual / 10
@@ -419,4 +420,9 @@ func (p *passRun) tell(ctx context.Context, seg *metadata.Segment) {
 	}
 	p.c.log.Log(ctx, level, "segment closed", "topic", p.topic.Name, "segment", p.seg.ID.String(), "reason", string(p.why),
 		"state", seg.State.String(), "end", uint64(seg.End))
+}
+
+// SealWithout seals an open segment without the replicas on brokers that an operator has declared lost. Records that only those replicas held are lost.
+func (c *Coordinator) SealWithout(ctx context.Context, id storage.SegmentID, lost []storage.BrokerID) error {
+	return c.runPass(ctx, id, replication.ReasonOperator, lost, nil)
 }

@@ -55,24 +55,24 @@ func TestPassOverThree(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		seg := w.open(w.topic("t"), 2, brokerA, brokerB, brokerC)
-		w.do(func() {
-			w.brokers[brokerA].vote = rangelog.Vote{End: 10, Pos: 1000, Digest: 10}
-			w.brokers[brokerB].away = true
-			w.brokers[brokerC].vote = rangelog.Vote{End: 12, Pos: 1200, Digest: 12}
+		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
+		w.Do(func() {
+			w.Brokers[brokerA].Vote = rangelog.Vote{End: 10, Pos: 1000, Digest: 10}
+			w.Brokers[brokerB].Unreachable = true
+			w.Brokers[brokerC].Vote = rangelog.Vote{End: 12, Pos: 1200, Digest: 12}
 		})
 		if err := c.pass(t.Context(), seg.ID, replication.ReasonFailed); err != nil {
 			t.Fatal(err)
 		}
-		got := w.segment(seg.ID)
+		got := w.Segment(seg.ID)
 		if got.State != metadata.SegmentSealed || got.End != 12 || got.DataBytes != 1200 || got.Digest != 12 || got.SealReason != metadata.SealFailedCopy {
 			t.Fatalf("recorded %+v", got)
 		}
-		a, b := w.brokers[brokerA], w.brokers[brokerB]
-		if a.extendedFrom != brokerC || a.drained != 1 || b.fenced != 0 {
-			t.Errorf("A was extended from %v and drained %d times, B fenced %d times", a.extendedFrom, a.drained, b.fenced)
+		a, b := w.Brokers[brokerA], w.Brokers[brokerB]
+		if a.ExtendedFrom != brokerC || a.Drained != 1 || b.Fenced != 0 {
+			t.Errorf("A was extended from %v and drained %d times, B fenced %d times", a.ExtendedFrom, a.Drained, b.Fenced)
 		}
-		next := w.now(seg.ID.Range.Topic).Owners()[0].Open
+		next := w.Topic(seg.ID.Range.Topic).Owners()[0].Open
 		if next == nil || next.Base != 12 || next.Primary() == brokerB || next.Quorum != 2 || next.N() != 3 {
 			t.Fatalf("the next segment is %+v", next)
 		}
@@ -88,19 +88,19 @@ func TestPassLeavesThePrimaryThatServes(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		seg := w.open(w.topic("t"), 2, brokerB, brokerA, brokerC)
-		w.do(func() { w.brokers[brokerB].serves = true })
+		seg := w.AddOpen(w.AddTopic("t"), 2, brokerB, brokerA, brokerC)
+		w.Do(func() { w.Brokers[brokerB].Serves = true })
 		if err := c.pass(t.Context(), seg.ID, replication.ReasonPrimaryGone); err != nil {
 			t.Fatal(err)
 		}
-		if w.segment(seg.ID).State != metadata.SegmentOpen || w.fences() > 0 {
-			t.Fatalf("a segment that is served was closed on suspicion; %d brokers fenced", w.fences())
+		if w.Segment(seg.ID).State != metadata.SegmentOpen || w.CountFences() > 0 {
+			t.Fatalf("a segment that is served was closed on suspicion; %d brokers fenced", w.CountFences())
 		}
-		w.do(func() { w.brokers[brokerB].serves = false }) // it is there, and serves something else
+		w.Do(func() { w.Brokers[brokerB].Serves = false }) // it is there, and serves something else
 		if err := c.pass(t.Context(), seg.ID, replication.ReasonPrimaryGone); err != nil {
 			t.Fatal(err)
 		}
-		if w.segment(seg.ID).State != metadata.SegmentSealed {
+		if w.Segment(seg.ID).State != metadata.SegmentSealed {
 			t.Fatal("a segment that nobody serves stays open")
 		}
 	})
@@ -113,25 +113,25 @@ func TestDamagedVoteFillsNoQuorum(t *testing.T) {
 		bubble(t, func(t *testing.T) {
 			w := newWorld(t, brokerA, brokerB, brokerC)
 			c := w.coordinator()
-			seg := w.open(w.topic("t"), 2, brokerA, brokerB, brokerC)
-			w.do(func() {
-				w.brokers[brokerA].vote = rangelog.Vote{End: 10, Pos: 1000, Digest: 77}
-				w.brokers[brokerB].away = true
-				w.brokers[brokerC].noVote = fmt.Errorf("a page is gone: %w", fault)
-				w.brokers[brokerC].vote = rangelog.Vote{End: 50, Pos: 5000, Digest: 55} // what it says counts for nothing
+			seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
+			w.Do(func() {
+				w.Brokers[brokerA].Vote = rangelog.Vote{End: 10, Pos: 1000, Digest: 77}
+				w.Brokers[brokerB].Unreachable = true
+				w.Brokers[brokerC].FenceErr = fmt.Errorf("a page is gone: %w", fault)
+				w.Brokers[brokerC].Vote = rangelog.Vote{End: 50, Pos: 5000, Digest: 55} // what it says counts for nothing
 			})
 			done := beside(c, seg.ID, replication.ReasonFailed)
 			after(10 * time.Second)
-			if s := w.segment(seg.ID); s.State != metadata.SegmentOpen {
+			if s := w.Segment(seg.ID); s.State != metadata.SegmentOpen {
 				t.Fatalf("%v: sealed at %d by one vote", fault, s.End)
 			}
 			if by := c.Blocked(seg.ID.Range); !strings.Contains(by, "1 of 3 replicas vote, 2 are needed") || !strings.Contains(by, fault.Error()) {
 				t.Errorf("blocked by %q", by)
 			}
-			w.do(func() { w.brokers[brokerB].away = false })
+			w.Do(func() { w.Brokers[brokerB].Unreachable = false })
 			after(2 * passRetry)
 			ended(t, done)
-			if s := w.segment(seg.ID); s.State != metadata.SegmentSealed || s.End != 10 || s.Digest != 77 {
+			if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed || s.End != 10 || s.Digest != 77 {
 				t.Fatalf("recorded %+v", s)
 			}
 		})
@@ -145,8 +145,8 @@ func TestBlockedRangeIsToldAndComesBack(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		seg := w.open(w.topic("t"), 2, brokerA, brokerB, brokerC)
-		w.do(func() { w.brokers[brokerB].away, w.brokers[brokerC].away = true, true })
+		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
+		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = true, true })
 		done := beside(c, seg.ID, replication.ReasonRestart)
 		after(time.Minute)
 		by := c.AllBlocked()
@@ -157,13 +157,13 @@ func TestBlockedRangeIsToldAndComesBack(t *testing.T) {
 		if err != nil || len(told.GetRanges()) != 1 || told.GetRanges()[0].GetBy() != by[seg.ID.Range] {
 			t.Errorf("told %v, %v", told, err)
 		}
-		if w.fences() > 0 {
+		if w.CountFences() > 0 {
 			t.Error("a replica was fenced although the answers were not together")
 		}
-		w.do(func() { w.brokers[brokerC].away = false })
+		w.Do(func() { w.Brokers[brokerC].Unreachable = false })
 		after(2 * passRetry)
 		ended(t, done)
-		if s := w.segment(seg.ID); s.State != metadata.SegmentSealed {
+		if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed {
 			t.Fatalf("recorded %+v", s)
 		}
 		if by := c.AllBlocked(); len(by) > 0 {
@@ -179,22 +179,22 @@ func TestPassEndsWhenARacerWasFirst(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		seg := w.open(w.topic("t"), 2, brokerA, brokerB, brokerC)
-		w.do(func() { w.brokers[brokerB].away, w.brokers[brokerC].away = true, true })
+		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
+		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = true, true })
 		done := beside(c, seg.ID, replication.ReasonRestart)
 		after(time.Minute)
-		w.do(func() { w.brokers[brokerA].noVote, w.brokers[brokerC].away = storage.ErrUnavailable, false })
+		w.Do(func() { w.Brokers[brokerA].FenceErr, w.Brokers[brokerC].Unreachable = storage.ErrUnavailable, false })
 		after(2 * passRetry) // A and C answer, and A does not vote
 		if by := c.AllBlocked(); len(by) != 1 {
 			t.Fatalf("blocked: %v", by)
 		}
-		w.do(func() { // a racer's pass is over before this one looks again
-			for _, b := range w.brokers {
-				b.noVote, b.away = storage.ErrSealed, false
+		w.Do(func() { // a racer's pass is over before this one looks again
+			for _, b := range w.Brokers {
+				b.FenceErr, b.Unreachable = storage.ErrSealed, false
 			}
 		})
 		nonce, _ := w.NewNonce()
-		w.must(&metadata.SealSegment{TopicName: "t", Topic: seg.ID.Range.Topic, Segment: seg.ID, Nonce: nonce, End: 10, DataBytes: 1000, Digest: 77,
+		w.MustApply(&metadata.SealSegment{TopicName: "t", Topic: seg.ID.Range.Topic, Segment: seg.ID, Nonce: nonce, End: 10, DataBytes: 1000, Digest: 77,
 			Votes: seg.Replicas, Time: 3, Reason: metadata.SealPrimaryRestarted})
 		after(2 * passRetry)
 		ended(t, done)
@@ -210,9 +210,9 @@ func TestWhoWaitsForABlockedRangeIsTold(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		seg := w.open(w.topic("t"), 2, brokerB, brokerA, brokerC)
-		w.set(brokerB, func(b *root.Broker) { b.Boot = 2 }) // it has restarted: the segment is not served any more
-		w.do(func() { w.brokers[brokerB].away, w.brokers[brokerC].away = true, true })
+		seg := w.AddOpen(w.AddTopic("t"), 2, brokerB, brokerA, brokerC)
+		w.UpdateBroker(brokerB, func(b *root.Broker) { b.Boot = 2 }) // it has restarted: the segment is not served any more
+		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = true, true })
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
 		_, err := c.EnsureHead(ctx, seg.ID.Range.Topic, seg.ID.Range)
@@ -220,7 +220,7 @@ func TestWhoWaitsForABlockedRangeIsTold(t *testing.T) {
 			t.Fatalf("the caller is told %v", err)
 		}
 		after(headPatience) // the work of the call that was given up
-		w.do(func() { w.brokers[brokerB].away, w.brokers[brokerC].away = false, false })
+		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = false, false })
 		head, err := c.EnsureHead(t.Context(), seg.ID.Range.Topic, seg.ID.Range)
 		if err != nil || head.ID.Seq != seg.ID.Seq+1 {
 			t.Fatalf("the next head is %+v, %v", head, err)
@@ -239,28 +239,28 @@ func TestFewerThanTheQuorumWaitForMore(t *testing.T) {
 		bubble(t, func(t *testing.T) {
 			w := newWorld(t, brokerA, brokerB, brokerC)
 			c := w.coordinator()
-			seg := w.open(w.topic("t"), 3, brokerA, brokerB, brokerC) // acks: all
-			w.do(func() { w.brokers[brokerB].away, w.brokers[brokerC].away = true, true })
+			seg := w.AddOpen(w.AddTopic("t"), 3, brokerA, brokerB, brokerC) // acks: all
+			w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = true, true })
 			done := beside(c, seg.ID, replication.ReasonRestart)
 			after(morePatience / 2)
-			if w.segment(seg.ID).State != metadata.SegmentOpen || w.fences() > 0 {
+			if w.Segment(seg.ID).State != metadata.SegmentOpen || w.CountFences() > 0 {
 				t.Fatal("it did not wait")
 			}
 			if by := c.Blocked(seg.ID.Range); !strings.Contains(by, "waiting up to 5s for more") {
 				t.Errorf("blocked by %q", by)
 			}
 			if comesBack {
-				w.do(func() { w.brokers[brokerB].away, w.brokers[brokerC].away = false, false })
+				w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = false, false })
 				after(3 * passRetry)
 				ended(t, done)
-				if w.brokers[brokerC].fenced != 1 {
+				if w.Brokers[brokerC].Fenced != 1 {
 					t.Error("who came back was not asked")
 				}
 			} else {
 				after(morePatience)
 				ended(t, done)
 			}
-			if s := w.segment(seg.ID); s.State != metadata.SegmentSealed || s.End != 10 || s.Thin == comesBack {
+			if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed || s.End != 10 || s.Thin == comesBack {
 				t.Fatalf("recorded %+v", s)
 			}
 		})
@@ -273,16 +273,16 @@ func TestHangingFenceIsNotWaitedFor(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		seg := w.open(w.topic("t"), 2, brokerA, brokerB, brokerC)
-		w.do(func() { w.brokers[brokerA].hangs = true })
+		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
+		w.Do(func() { w.Brokers[brokerA].Hangs = true })
 		done := beside(c, seg.ID, replication.ReasonNoQuorum)
 		after(fenceChance / 2)
-		if w.segment(seg.ID).State != metadata.SegmentOpen {
+		if w.Segment(seg.ID).State != metadata.SegmentOpen {
 			t.Error("the third had no chance")
 		}
 		after(fenceChance)
 		ended(t, done)
-		if s := w.segment(seg.ID); s.State != metadata.SegmentSealed || s.Thin {
+		if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed || s.Thin {
 			t.Fatalf("recorded %+v", s)
 		}
 		after(fencePatience)
@@ -297,13 +297,13 @@ func TestThinSealAcknowledgesNothing(t *testing.T) {
 		bubble(t, func(t *testing.T) {
 			w := newWorld(t, brokerA, brokerB, brokerC)
 			c := w.coordinator()
-			seg := w.open(w.topic("t"), 2, brokerA, brokerB)
-			w.do(func() { w.brokers[brokerB].away, w.live = alone, []storage.SegmentID{seg.ID} })
+			seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB)
+			w.Do(func() { w.Brokers[brokerB].Unreachable, w.LiveSegments = alone, []storage.SegmentID{seg.ID} })
 			if err := c.pass(t.Context(), seg.ID, replication.ReasonNoQuorum); err != nil {
 				t.Fatal(err)
 			}
-			c.upkeep.Finish(t.Context())
-			if got := len(w.doubted) > 0; got != alone || len(w.brokers[brokerA].sealed) != 1 {
+			w.repair(c).Upkeep.Finish(t.Context())
+			if got := len(w.Doubted) > 0; got != alone || len(w.Brokers[brokerA].Sealed) != 1 {
 				t.Errorf("closed by one of two %v, left without an acknowledgement %v", alone, got)
 			}
 		})
@@ -316,21 +316,21 @@ func TestAbandonedSegmentRefusesWhatWaits(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		seg := w.open(w.topic("t"), 2, brokerA, brokerB, brokerC)
-		w.do(func() {
-			for _, b := range w.brokers {
-				b.vote = rangelog.Vote{End: storage.EndBefore(seg.Base)}
+		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
+		w.Do(func() {
+			for _, b := range w.Brokers {
+				b.Vote = rangelog.Vote{End: storage.EndBefore(seg.Base)}
 			}
-			w.live = []storage.SegmentID{seg.ID}
+			w.LiveSegments = []storage.SegmentID{seg.ID}
 		})
 		if err := c.pass(t.Context(), seg.ID, replication.ReasonNoQuorum); err != nil {
 			t.Fatal(err)
 		}
-		if s := w.segment(seg.ID); s.State != metadata.SegmentAbandoned {
+		if s := w.Segment(seg.ID); s.State != metadata.SegmentAbandoned {
 			t.Fatalf("recorded %+v", s)
 		}
-		c.upkeep.Finish(t.Context())
-		if !slices.Contains(w.doubted, seg.ID) {
+		w.repair(c).Upkeep.Finish(t.Context())
+		if !slices.Contains(w.Doubted, seg.ID) {
 			t.Error("what waits is dropped with the segment: of unknown outcome")
 		}
 	})
@@ -341,7 +341,7 @@ func TestOnlyTheCoordinatorRunsAPass(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		seg := w.open(w.topic("t"), 2, brokerA, brokerB, brokerC)
+		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
 		ask := func() error {
 			_, err := NewServer(c).RequestPass(t.Context(), &intrav1.RequestPassRequest{
 				Segment: rpc.SegmentKey(seg.ID), Reason: string(replication.ReasonFailed), From: uint64(brokerC),
@@ -349,12 +349,12 @@ func TestOnlyTheCoordinatorRunsAPass(t *testing.T) {
 			after(time.Minute)
 			return err
 		}
-		w.do(func() { w.self = brokerB })
-		if err := ask(); !errors.Is(err, storage.ErrStaleRoute) || w.fences() > 0 || w.segment(seg.ID).State != metadata.SegmentOpen {
-			t.Errorf("%v, %d brokers fenced", err, w.fences())
+		w.Do(func() { w.Self = brokerB })
+		if err := ask(); !errors.Is(err, storage.ErrStaleRoute) || w.CountFences() > 0 || w.Segment(seg.ID).State != metadata.SegmentOpen {
+			t.Errorf("%v, %d brokers fenced", err, w.CountFences())
 		}
-		w.do(func() { w.self = brokerA })
-		if err := ask(); err != nil || w.segment(seg.ID).State != metadata.SegmentSealed {
+		w.Do(func() { w.Self = brokerA })
+		if err := ask(); err != nil || w.Segment(seg.ID).State != metadata.SegmentSealed {
 			t.Errorf("the coordinator itself: %v", err)
 		}
 	})
@@ -364,20 +364,20 @@ func TestOnlyTheCoordinatorRunsAPass(t *testing.T) {
 func TestMinReplicas(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
-		w.do(func() { w.state.Policy.MinReplicas = 3 })
+		w.Do(func() { w.State.Policy.MinReplicas = 3 })
 		c := w.coordinator()
-		topic := w.topic("t")
+		topic := w.AddTopic("t")
 		id := topic.Owners()[0].ID
-		w.do(func() { w.absent[brokerC] = time.Second })
+		w.Do(func() { w.Absent[brokerC] = time.Second })
 		if seg, err := c.EnsureHead(t.Context(), topic.UID, id); !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), "needs 3 brokers and finds 2") {
 			t.Errorf("opened %+v, %v", seg, err)
 		}
-		w.do(func() { clear(w.absent) })
+		w.Do(func() { clear(w.Absent) })
 		if _, err := c.EnsureHead(t.Context(), topic.UID, id); err != nil {
 			t.Fatal(err)
 		}
-		w.set(brokerC, func(b *root.Broker) { b.State = root.BrokerDraining })
-		if why := c.due(w.now(topic.UID).Owners()[0], c.known()); why != "" {
+		w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDraining })
+		if why := c.due(w.Topic(topic.UID).Owners()[0], c.known()); why != "" {
 			t.Errorf("a head that serves is closed (%s), and no other can be placed", why)
 		}
 	})
@@ -389,16 +389,16 @@ func TestHolderThatCannotShipLosesItsVote(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		seg := w.open(w.topic("t"), 2, brokerA, brokerB, brokerC)
-		w.do(func() {
-			w.brokers[brokerC].vote = rangelog.Vote{End: 20, Pos: 2000, Digest: 20}
-			w.brokers[brokerA].extends = fmt.Errorf("read from C: %w", rpc.ErrHolderFailed)
-			w.brokers[brokerB].extends = fmt.Errorf("read from C: %w", rpc.ErrHolderFailed)
+		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
+		w.Do(func() {
+			w.Brokers[brokerC].Vote = rangelog.Vote{End: 20, Pos: 2000, Digest: 20}
+			w.Brokers[brokerA].ExtendErr = fmt.Errorf("read from C: %w", rpc.ErrHolderFailed)
+			w.Brokers[brokerB].ExtendErr = fmt.Errorf("read from C: %w", rpc.ErrHolderFailed)
 		})
 		if err := c.pass(t.Context(), seg.ID, replication.ReasonFailed); err != nil {
 			t.Fatal(err)
 		}
-		if s := w.segment(seg.ID); s.End != 10 || s.Digest != 77 {
+		if s := w.Segment(seg.ID); s.End != 10 || s.Digest != 77 {
 			t.Fatalf("recorded %+v", s)
 		}
 	})
@@ -412,12 +412,12 @@ func headed(t *testing.T, w *world, by storage.BrokerID) *metadata.Topic {
 		name := fmt.Sprintf("t%d", i)
 		copy(uid[:], name)
 		id := storage.SegmentID{Range: storage.RangeID{Topic: uid}, Seq: 1}
-		set, err := placement.Choose(placement.KeyOfSegment(id), w.candidates(), 3, placement.Rules{})
+		set, err := placement.Choose(placement.KeyOfSegment(id), w.Candidates(), 3, placement.Rules{})
 		if err != nil {
 			t.Fatal(err)
 		}
 		if set[0] == by {
-			topic := w.topic(name)
+			topic := w.AddTopic(name)
 			if topic.Owners()[0].ID != id.Range {
 				t.Fatalf("range %v, want %v", topic.Owners()[0].ID, id.Range)
 			}
@@ -434,11 +434,11 @@ func TestNextHeadAvoidsWhoFailed(t *testing.T) {
 	inv.Covers(t, "INV-S10")
 	faults := map[string]func(w *world, c *Coordinator, seg *metadata.Segment) replication.Reason{
 		"silent": func(w *world, _ *Coordinator, _ *metadata.Segment) replication.Reason {
-			w.brokers[brokerB].away = true
+			w.Brokers[brokerB].Unreachable = true
 			return replication.ReasonFailed
 		},
 		"its disk failed": func(w *world, _ *Coordinator, _ *metadata.Segment) replication.Reason {
-			w.brokers[brokerB].noVote = storage.ErrStorageFailed
+			w.Brokers[brokerB].FenceErr = storage.ErrStorageFailed
 			return replication.ReasonFailed
 		},
 		"without a quorum": func(_ *world, c *Coordinator, seg *metadata.Segment) replication.Reason {
@@ -457,12 +457,12 @@ func TestNextHeadAvoidsWhoFailed(t *testing.T) {
 					w := newWorld(t, ids...)
 					c := w.coordinator()
 					topic := headed(t, w, brokerB)
-					seg := w.open(topic, 2, brokerB, brokerA, brokerC)
+					seg := w.AddOpen(topic, 2, brokerB, brokerA, brokerC)
 					if err := c.pass(t.Context(), seg.ID, fault(w, c, seg)); err != nil {
 						t.Fatal(err)
 					}
 					synctest.Wait()
-					next := w.now(topic.UID).Owners()[0].Open
+					next := w.Topic(topic.UID).Owners()[0].Open
 					switch {
 					case next == nil:
 						t.Fatal("no next segment")
@@ -488,26 +488,26 @@ func TestOpenThatIsNotConfirmedIsPlacedElsewhere(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
 		c := w.coordinator()
 		topic := headed(t, w, brokerB)
-		seg := w.open(topic, 2, brokerB, brokerA, brokerC)
-		w.do(func() { w.brokers[brokerC].away, w.brokers[brokerC].vote = true, rangelog.Vote{} })
+		seg := w.AddOpen(topic, 2, brokerB, brokerA, brokerC)
+		w.Do(func() { w.Brokers[brokerC].Unreachable, w.Brokers[brokerC].Vote = true, rangelog.Vote{} })
 		head, err := c.EnsureHead(t.Context(), topic.UID, seg.ID.Range)
 		if err != nil || head.ID != seg.ID {
 			t.Fatalf("one of three is silent: %v, %v", head, err)
 		}
-		w.do(func() {
-			for _, b := range w.brokers {
-				b.vote = rangelog.Vote{End: storage.EndBefore(seg.Base)} // nothing was written
+		w.Do(func() {
+			for _, b := range w.Brokers {
+				b.Vote = rangelog.Vote{End: storage.EndBefore(seg.Base)} // nothing was written
 			}
-			w.brokers[brokerB].opens = storage.ErrDiskFull
+			w.Brokers[brokerB].OpenErr = storage.ErrDiskFull
 		})
 		head, err = c.EnsureHead(t.Context(), topic.UID, seg.ID.Range)
 		if err != nil || head.ID.Seq != 1 || head.Primary() == brokerB {
 			t.Fatalf("the primary cannot open it: %+v, %v", head, err)
 		}
-		if s := w.segment(seg.ID); s.State != metadata.SegmentAbandoned {
+		if s := w.Segment(seg.ID); s.State != metadata.SegmentAbandoned {
 			t.Errorf("recorded %+v", s)
 		}
-		w.do(func() { w.brokers[brokerC].away = false }) // who is told of the late open
+		w.Do(func() { w.Brokers[brokerC].Unreachable = false }) // who is told of the late open
 		after(openAgain)
 	})
 }
@@ -518,20 +518,20 @@ func TestRangeOfAnUnresolvedPolicyGoesOn(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		written, fresh := w.topic("written"), w.topic("fresh")
-		seg := w.open(written, 3, brokerA, brokerB, brokerC) // acks: all, where "default" has a quorum
+		written, fresh := w.AddTopic("written"), w.AddTopic("fresh")
+		seg := w.AddOpen(written, 3, brokerA, brokerB, brokerC) // acks: all, where "default" has a quorum
 		gone := "gone"
 		for _, topic := range []*metadata.Topic{written, fresh} {
-			w.must(&metadata.UpdateTopic{Name: topic.Name, UID: topic.UID, Nonce: metadata.Nonce{9}, ExpectVersion: w.now(topic.UID).MetaVersion, Policy: &gone})
+			w.MustApply(&metadata.UpdateTopic{Name: topic.Name, UID: topic.UID, Nonce: metadata.Nonce{9}, ExpectVersion: w.Topic(topic.UID).MetaVersion, Policy: &gone})
 		}
 		if err := c.pass(t.Context(), seg.ID, replication.ReasonSize); err != nil {
 			t.Fatal(err)
 		}
-		next := w.now(written.UID).Owners()[0].Open
+		next := w.Topic(written.UID).Owners()[0].Open
 		if next == nil || next.ReplicationFactor != seg.ReplicationFactor || next.Quorum != seg.Quorum {
 			t.Fatalf("after %+v comes %+v", seg, next)
 		}
-		r := w.now(fresh.UID).Owners()[0]
+		r := w.Topic(fresh.UID).Owners()[0]
 		if _, err := c.ensureHead(t.Context(), r.ID); !errors.Is(err, storage.ErrPolicyUnresolved) {
 			t.Fatalf("the first segment: %v", err)
 		}
@@ -546,22 +546,22 @@ func TestRangeIsBlockedByWhatIsSoNow(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		topic := w.topic("t")
+		topic := w.AddTopic("t")
 		bind := func(policy string) {
 			nonce, _ := w.NewNonce()
-			w.must(&metadata.UpdateTopic{Name: "t", UID: topic.UID, Nonce: nonce, ExpectVersion: w.now(topic.UID).MetaVersion, Policy: &policy})
+			w.MustApply(&metadata.UpdateTopic{Name: "t", UID: topic.UID, Nonce: nonce, ExpectVersion: w.Topic(topic.UID).MetaVersion, Policy: &policy})
 		}
 		id := topic.Owners()[0].ID
 		bind("gone")
 		if _, err := c.ensureHead(t.Context(), id); !errors.Is(err, storage.ErrPolicyUnresolved) {
 			t.Fatal(err)
 		}
-		w.do(func() { w.absent[brokerB], w.absent[brokerC] = time.Second, time.Second })
+		w.Do(func() { w.Absent[brokerB], w.Absent[brokerC] = time.Second, time.Second })
 		bind("")
 		if by := c.AllBlocked()[id]; !strings.HasPrefix(by, "place ") {
 			t.Errorf("without brokers it waits for %q", by)
 		}
-		w.do(func() { clear(w.absent) })
+		w.Do(func() { clear(w.Absent) })
 		if by := c.AllBlocked(); len(by) > 0 {
 			t.Errorf("still blocked: %v", by)
 		}
@@ -578,4 +578,84 @@ func TestReasonsReadAlike(t *testing.T) {
 	if len(sealReasons) < 12 {
 		t.Errorf("only %d reasons are recorded", len(sealReasons))
 	}
+}
+
+// TestOpenSegmentIsGivenUpOnlyWithoutItsBrokers: an open segment is closed short of its votes only if an operator has decommissioned the brokers that do not
+// answer; then it ends where the others end, no offset beyond is given again, and the range takes appends again.
+func TestOpenSegmentIsGivenUpOnlyWithoutItsBrokers(t *testing.T) {
+	inv.Covers(t, "INV-R5", "INV-S5")
+	bubble(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		c := w.coordinator()
+		topic := w.AddTopic("t")
+		seg := w.AddOpen(topic, 2, brokerA, brokerB, brokerC)
+		blocked := make(chan error, 1)
+		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = true, true })
+		go func() { blocked <- c.pass(c.ctx, seg.ID, replication.ReasonFailed) }()
+		synctest.Wait() // the pass has seen that both are away
+		giveUp := func(why error) {
+			t.Helper()
+			if _, err := w.repair(c).Resolve(t.Context(), seg.ID, nil, true); !errors.Is(err, why) || w.Segment(seg.ID).State != metadata.SegmentOpen {
+				t.Errorf("given up: %v, %s", err, w.Segment(seg.ID).State)
+			}
+		}
+		giveUp(storage.ErrConflict)
+		w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDecommissioning })
+		giveUp(storage.ErrConflict) // broker B is only away
+		w.Do(func() { w.Brokers[brokerB].Unreachable = false })
+		giveUp(storage.ErrConflict) // two of three vote: nothing is lost
+	})
+	bubble(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		c := w.coordinator()
+		topic := w.AddTopic("t")
+		seg := w.AddOpen(topic, 2, brokerA, brokerB, brokerC)
+		blocked := make(chan error, 1)
+		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = true, true })
+		go func() { blocked <- c.pass(c.ctx, seg.ID, replication.ReasonFailed) }()
+		for _, b := range []storage.BrokerID{brokerB, brokerC} {
+			w.UpdateBroker(b, func(b *root.Broker) { b.State = root.BrokerDecommissioning })
+		}
+		if _, err := w.repair(c).Resolve(t.Context(), seg.ID, nil, true); err != nil {
+			t.Fatal(err)
+		}
+		now := w.Segment(seg.ID)
+		if end, _, digest := now.Remaining(); end != 10 || digest != 77 || now.LossKnown() {
+			t.Errorf("closed at %d with digest %x, loss known: %v", end, digest, now.LossKnown())
+		}
+		if err := <-blocked; err != nil {
+			t.Errorf("the pass that waited for votes: %v", err)
+		}
+		if r := w.Topic(topic.UID).Owners()[0]; r.SealedEnd <= 10+1<<32 {
+			t.Errorf("the range goes on at %d: a reader of what was lost would skip what gets those offsets", r.SealedEnd)
+		}
+	})
+}
+
+// TestDisksThatWereGivenUpBlockNothing: after the recovery of a cluster, each open segment that only lost disks could close ends where what is left ends, without
+// a further word. One that the others can close is closed as ever.
+func TestDisksThatWereGivenUpBlockNothing(t *testing.T) {
+	inv.Covers(t, "INV-R5")
+	bubble(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		c := w.coordinator()
+		topic := w.AddTopic("t")
+		seg := w.AddOpen(topic, 2, brokerA, brokerB, brokerC)
+		w.DeclareLost(brokerC)
+		if err := c.pass(t.Context(), seg.ID, replication.ReasonFailed); err != nil {
+			t.Fatal(err)
+		}
+		if now := w.Segment(seg.ID); now.Loss() != nil {
+			t.Errorf("closed with a loss although two of three voted: %+v", now.Loss())
+		}
+		topic = w.AddTopic("u")
+		seg = w.AddOpen(topic, 2, brokerA, brokerB, brokerC)
+		w.DeclareLost(brokerB)
+		if err := c.pass(t.Context(), seg.ID, replication.ReasonRestart); err != nil {
+			t.Fatal(err)
+		}
+		if end, _, digest := w.Segment(seg.ID).Remaining(); end != 10 || digest != 77 || w.Segment(seg.ID).Loss() == nil {
+			t.Errorf("closed at %d with digest %x: %+v", end, digest, w.Segment(seg.ID).Loss())
+		}
+	})
 }

@@ -13,9 +13,9 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// nextSet is where the next segment of a range would be opened now, and by which policy. Errors: *placement.Shortage (storage.ErrUnavailable), those of policyOf.
+// nextSet is where the next segment of a range would be opened now, and by which policy. Errors: *placement.Shortage (storage.ErrUnavailable), those of NextPolicy.
 func (c *Coordinator) nextSet(r *metadata.Range) (policy root.Policy, set []storage.BrokerID, err error) {
-	if policy, err = c.policyOf(r); err != nil {
+	if policy, err = c.NextPolicy(r); err != nil {
 		return policy, nil, err
 	}
 	id := storage.SegmentID{Range: r.ID, Seq: r.NextSegment}
@@ -25,9 +25,9 @@ func (c *Coordinator) nextSet(r *metadata.Range) (policy root.Policy, set []stor
 	return policy, set, err
 }
 
-// policyOf is the policy by which the next segment of a range is opened. Where the topic's does not exist, it is opened as the last one was. Errors:
+// NextPolicy is the policy by which the next segment of a range is opened. Where the topic's does not exist, it is opened as the last one was. Errors:
 // storage.ErrPolicyUnresolved (there is no last one), storage.ErrTopicNotFound.
-func (c *Coordinator) policyOf(r *metadata.Range) (root.Policy, error) {
+func (c *Coordinator) NextPolicy(r *metadata.Range) (root.Policy, error) {
 	t, err := c.deps.ControlPlane.CachedActiveTopic(r.ID.Topic)
 	if err != nil {
 		return root.Policy{}, fmt.Errorf("topic %s: %w", r.ID.Topic, err)

@@ -83,7 +83,7 @@ func (c *Coordinator) due(r *metadata.Range, brokers map[storage.BrokerID]placem
 		return replication.ReasonRestart
 	}
 	now := c.deps.Now()
-	policy, err := c.policyOf(r)
+	policy, err := c.NextPolicy(r)
 	s := situation{
 		brokers: brokers, boot: c.bootOf(r.Open.Primary()), resize: err == nil && c.history.resize(r.Open, policy, now),
 		next: func() (root.Policy, []storage.BrokerID, error) { return c.nextSet(r) },
@@ -143,9 +143,9 @@ func (c *Coordinator) rollLoop(ctx context.Context) {
 			switch {
 			case l.Empty:
 			case policy.SegmentMaxBytes > 0 && l.Bytes >= int64(policy.SegmentMaxBytes):
-				c.askPass(l.Segment, replication.ReasonSize)
+				c.AskPass(l.Segment, replication.ReasonSize)
 			case policy.SegmentMaxAge > 0 && now.Sub(l.Opened) >= policy.SegmentMaxAge:
-				c.askPass(l.Segment, replication.ReasonAge)
+				c.AskPass(l.Segment, replication.ReasonAge)
 			}
 		}
 	}
@@ -159,7 +159,7 @@ func (c *Coordinator) HandOver(ctx context.Context) {
 			return
 		}
 		for _, l := range serving {
-			c.askPass(l.Segment, replication.ReasonDrain)
+			c.AskPass(l.Segment, replication.ReasonDrain)
 		}
 		_ = pause.For(ctx, 50*time.Millisecond)
 	}

@@ -81,8 +81,8 @@ func (c *Coordinator) remove(ctx context.Context, t *metadata.Topic) error {
 			return err
 		}
 	}
-	if c.deps.Farewell != nil {
-		if err := c.deps.Farewell(ctx, t); err != nil {
+	if c.deps.BeforeTopicRemoval != nil {
+		if err := c.deps.BeforeTopicRemoval(ctx, t); err != nil {
 			return fmt.Errorf("last manifest of topic %s: %w", t.Name, err)
 		}
 	}

@@ -25,16 +25,16 @@ func TestDeletedTopicIsFencedBelowItsQuorum(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t, brokerA, brokerB, brokerC)
-			topic := w.topic("orders")
-			w.open(topic, c.quorum, brokerC, brokerB, brokerA)
+			topic := w.AddTopic("orders")
+			w.AddOpen(topic, c.quorum, brokerC, brokerB, brokerA)
 			for _, b := range c.hung {
-				w.brokers[b].hangs = true
+				w.Brokers[b].Hangs = true
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
-			err := New(Config{Self: brokerA}, w.deps()).FenceTopic(ctx, w.now(topic.UID))
-			if !errors.Is(err, c.want) || err == nil && 3-w.fences() >= c.quorum {
-				t.Errorf("%+v: %d fences, %v", c, w.fences(), err)
+			err := New(Config{Self: brokerA}, w.deps()).FenceTopic(ctx, w.Topic(topic.UID))
+			if !errors.Is(err, c.want) || err == nil && 3-w.CountFences() >= c.quorum {
+				t.Errorf("%+v: %d fences, %v", c, w.CountFences(), err)
 			}
 		})
 	}

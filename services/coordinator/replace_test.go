@@ -20,15 +20,15 @@ func TestSplitAndMergeWithRecords(t *testing.T) {
 	inv.Covers(t, "INV-C6", "INV-S4")
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
-		topic := w.topic("orders")
-		w.open(topic, 2, brokerA, brokerB, brokerC)
+		topic := w.AddTopic("orders")
+		w.AddOpen(topic, 2, brokerA, brokerB, brokerC)
 		whole := topic.Owners()[0].ID
 		c := w.coordinator()
 		halves, err := c.Replace(t.Context(), whole)
 		if err != nil || len(halves) != 2 {
 			t.Fatal(halves, err)
 		}
-		now := w.now(topic.UID)
+		now := w.Topic(topic.UID)
 		if old := now.Range(whole); old.SealedEnd != 10 || old.Closed[0].SealReason != metadata.SealSplit {
 			t.Errorf("the old range ends at %d, by %s", old.SealedEnd, old.Closed[0].SealReason)
 		}
@@ -44,7 +44,7 @@ func TestSplitAndMergeWithRecords(t *testing.T) {
 		if err != nil || len(merged) != 1 {
 			t.Fatal(merged, err)
 		}
-		if r := w.now(topic.UID).Range(merged[0]); r.Open == nil || len(r.Parents) != 2 {
+		if r := w.Topic(topic.UID).Range(merged[0]); r.Open == nil || len(r.Parents) != 2 {
 			t.Errorf("after the merge: %+v", r)
 		}
 		if _, err := c.Replace(t.Context(), halves[0]); !errors.Is(err, storage.ErrConflict) {
@@ -57,13 +57,13 @@ func TestSplitAndMergeWithRecords(t *testing.T) {
 func TestWritersWaitForASplit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
-		topic := w.topic("orders")
-		w.open(topic, 2, brokerA, brokerB, brokerC)
+		topic := w.AddTopic("orders")
+		w.AddOpen(topic, 2, brokerA, brokerB, brokerC)
 		whole := topic.Owners()[0].ID
 		c := w.coordinator()
 		writer := make(chan error, 1)
-		w.onReplace = func() {
-			w.onReplace = nil
+		w.OnReplace = func() {
+			w.OnReplace = nil
 			go func() { _, err := c.ensureHead(t.Context(), whole); writer <- err }()
 			c.startPass(storage.SegmentID{Range: whole}, replication.ReasonFenced) // as a fenced replica asks
 			synctest.Wait()
@@ -74,8 +74,8 @@ func TestWritersWaitForASplit(t *testing.T) {
 		if err := <-writer; !errors.Is(err, storage.ErrStaleRoute) {
 			t.Errorf("the writer got %v", err)
 		}
-		if old := w.now(topic.UID).Range(whole); len(old.Closed) != 1 || w.brokers[brokerA].fenced != 1 {
-			t.Errorf("%d segments were closed, by %d fences", len(old.Closed), w.brokers[brokerA].fenced)
+		if old := w.Topic(topic.UID).Range(whole); len(old.Closed) != 1 || w.Brokers[brokerA].Fenced != 1 {
+			t.Errorf("%d segments were closed, by %d fences", len(old.Closed), w.Brokers[brokerA].Fenced)
 		}
 	})
 }
@@ -84,15 +84,15 @@ func TestWritersWaitForASplit(t *testing.T) {
 func TestRefusedSplitClosesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
-		topic := w.topic("orders")
+		topic := w.AddTopic("orders")
 		whole := topic.Owners()[0].ID
-		open := w.open(topic, 2, brokerA, brokerB, brokerC)
-		w.refuse = &controlplane.LevelError{Needs: metadata.LevelReplace, Cluster: 1}
+		open := w.AddOpen(topic, 2, brokerA, brokerB, brokerC)
+		w.ReplaceErr = &controlplane.LevelError{Needs: metadata.LevelReplace, Cluster: 1}
 		var level *controlplane.LevelError
 		if _, err := w.coordinator().Replace(t.Context(), whole); !errors.As(err, &level) {
 			t.Errorf("below its level: %v", err)
 		}
-		if w.now(topic.UID).Range(whole).Open.ID != open.ID || w.brokers[brokerA].fenced > 0 {
+		if w.Topic(topic.UID).Range(whole).Open.ID != open.ID || w.Brokers[brokerA].Fenced > 0 {
 			t.Error("the range's segment was touched")
 		}
 	})
@@ -103,7 +103,7 @@ func TestCoordinatorThatStopsAnswering(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB)
-		topic := w.topic("orders")
+		topic := w.AddTopic("orders")
 		began := time.Now()
 		err := w.coordinator().ask(t.Context(), topic.UID, brokerB, func(ctx context.Context) error {
 			<-ctx.Done()
@@ -119,16 +119,16 @@ func TestCoordinatorThatStopsAnswering(t *testing.T) {
 func TestSplitWithoutItsPolicy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
-		topic := w.topic("orders")
-		w.open(topic, 2, brokerA, brokerB, brokerC)
-		gone, now := "gone", w.now(topic.UID)
-		w.must(&metadata.UpdateTopic{Name: now.Name, UID: now.UID, Nonce: metadata.Nonce{99}, ExpectVersion: now.MetaVersion, Policy: &gone})
+		topic := w.AddTopic("orders")
+		w.AddOpen(topic, 2, brokerA, brokerB, brokerC)
+		gone, now := "gone", w.Topic(topic.UID)
+		w.MustApply(&metadata.UpdateTopic{Name: now.Name, UID: now.UID, Nonce: metadata.Nonce{99}, ExpectVersion: now.MetaVersion, Policy: &gone})
 		halves, err := w.coordinator().Replace(t.Context(), topic.Owners()[0].ID)
 		if err != nil {
 			t.Fatal(err)
 		}
 		for _, id := range halves {
-			if r := w.now(topic.UID).Range(id); r.Open == nil || r.Open.N() != 3 {
+			if r := w.Topic(topic.UID).Range(id); r.Open == nil || r.Open.N() != 3 {
 				t.Errorf("half %s has %+v", id, r.Open)
 			}
 		}
@@ -140,20 +140,20 @@ func TestMergeThatFindsOneHalf(t *testing.T) {
 	inv.Covers(t, "INV-S18")
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB)
-		w.replicationFactor(1)
+		w.SetReplicationFactor(1)
 		c := w.coordinator()
 		var topic *metadata.Topic
 		var halves []storage.RangeID
 		var away, stays *metadata.Range
 		for name := 'a'; away == nil || away.Open.Primary() == stays.Open.Primary(); name++ { // until they lie on two brokers
-			topic = w.topic(string(name))
+			topic = w.AddTopic(string(name))
 			var err error
 			if halves, err = c.Replace(t.Context(), topic.Owners()[0].ID); err != nil {
 				t.Fatal(err)
 			}
-			away, stays = w.now(topic.UID).Range(halves[0]), w.now(topic.UID).Range(halves[1])
+			away, stays = w.Topic(topic.UID).Range(halves[0]), w.Topic(topic.UID).Range(halves[1])
 		}
-		w.do(func() { w.brokers[away.Open.Primary()].hangs = true })
+		w.Do(func() { w.Brokers[away.Open.Primary()].Hangs = true })
 		if _, err := c.Replace(t.Context(), halves...); !errors.Is(err, storage.ErrUnavailable) {
 			t.Fatalf("merged with a half that does not answer: %v", err)
 		}
@@ -172,8 +172,8 @@ func TestMergeThatFindsOneHalf(t *testing.T) {
 func TestSplitThatKeepsLosingARaceIsRetryable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
-		whole := w.topic("orders").Owners()[0].ID
-		w.refuse = storage.ErrConflict
+		whole := w.AddTopic("orders").Owners()[0].ID
+		w.ReplaceErr = storage.ErrConflict
 		_, err := w.coordinator().Replace(t.Context(), whole)
 		if !errors.Is(err, storage.ErrUnavailable) || errors.Is(err, storage.ErrConflict) {
 			t.Errorf("got %v, want a retryable error", err)

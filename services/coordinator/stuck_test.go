@@ -15,14 +15,15 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/internal/fakecluster"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
 )
 
 // all does the same to every broker.
-func (w *world) all(f func(b *fakeBroker)) {
-	w.do(func() {
-		for _, b := range w.brokers {
+func (w *world) all(f func(b *fakecluster.Broker)) {
+	w.Do(func() {
+		for _, b := range w.Brokers {
 			f(b)
 		}
 	})
@@ -35,18 +36,18 @@ func TestBlockedRangesHoldUpNoOthers(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
 		c := w.coordinator()
 		for i := range 100 {
-			w.open(w.topic(fmt.Sprintf("a%03d", i)), 2, brokerB, brokerC, brokerD)
+			w.AddOpen(w.AddTopic(fmt.Sprintf("a%03d", i)), 2, brokerB, brokerC, brokerD)
 		}
-		w.do(func() {
+		w.Do(func() {
 			for _, b := range []storage.BrokerID{brokerB, brokerC} {
-				w.brokers[b].away, w.absent[b] = true, time.Minute
+				w.Brokers[b].Unreachable, w.Absent[b] = true, time.Minute
 			}
 		})
 		c.spawn(c.reconcileLoop)
 		after(3 * time.Second)
-		fine := w.open(w.topic("z"), 2, brokerB, brokerA, brokerD)
+		fine := w.AddOpen(w.AddTopic("z"), 2, brokerB, brokerA, brokerD)
 		after(3 * time.Second)
-		if s := w.segment(fine.ID); s.State != metadata.SegmentSealed {
+		if s := w.Segment(fine.ID); s.State != metadata.SegmentSealed {
 			t.Errorf("the range that can be closed is %v after 3 s; blocked are %d", s.State, len(c.AllBlocked()))
 		}
 	})
@@ -60,18 +61,18 @@ func TestPassWithoutARecordIsTakenUp(t *testing.T) {
 			w := newWorld(t, brokerA, brokerB, brokerC)
 			c := w.coordinator()
 			set := []storage.BrokerID{primary, brokerC, brokerA + brokerB - primary}
-			seg := w.open(w.topic("t"), 2, set...)
-			w.do(func() { w.live = []storage.SegmentID{seg.ID} })
-			c.spawn(c.upkeep.FinishLoop)
+			seg := w.AddOpen(w.AddTopic("t"), 2, set...)
+			w.Do(func() { w.LiveSegments = []storage.SegmentID{seg.ID} })
+			c.spawn(w.repair(c).Upkeep.FinishLoop)
 			c.spawn(c.reconcileLoop)
 			after(time.Second)
 			for _, b := range set {
-				if _, err := w.brokers[b].Fence(t.Context(), seg.ID, nil); err != nil {
+				if _, err := w.Brokers[b].Fence(t.Context(), seg.ID, nil); err != nil {
 					t.Fatal(err)
 				}
 			}
 			after(10 * time.Second)
-			if s := w.segment(seg.ID); s.State != metadata.SegmentSealed {
+			if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed {
 				t.Errorf("primary %s: after 10 s the record says %v", primary, s.State)
 			}
 		})
@@ -87,7 +88,7 @@ func heads(t *testing.T, w *world, c *Coordinator, topics []*metadata.Topic) {
 	for _, topic := range topics {
 		go func() {
 			for {
-				_, err := c.ensureHead(ctx, w.now(topic.UID).Owners()[0].ID)
+				_, err := c.ensureHead(ctx, w.Topic(topic.UID).Owners()[0].ID)
 				if err == nil || ctx.Err() != nil {
 					done <- err
 					return
@@ -108,14 +109,14 @@ func TestSlowDisksOpenEachSegmentOnce(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		w.all(func(b *fakeBroker) { b.slow = time.Second })
+		w.all(func(b *fakecluster.Broker) { b.OpenDelay = time.Second })
 		var topics []*metadata.Topic
 		for i := range 20 {
-			topics = append(topics, w.topic(fmt.Sprintf("a%03d", i)))
+			topics = append(topics, w.AddTopic(fmt.Sprintf("a%03d", i)))
 		}
 		heads(t, w, c, topics)
 		for _, topic := range topics {
-			if r := w.now(topic.UID).Owners()[0]; r.NextSegment != 1 {
+			if r := w.Topic(topic.UID).Owners()[0]; r.NextSegment != 1 {
 				t.Errorf("%s has opened %d segments", topic.Name, r.NextSegment)
 			}
 		}
@@ -128,16 +129,16 @@ func TestFullDisksAreToldAsFull(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		topic := w.topic("t")
-		r := w.now(topic.UID).Owners()[0].ID
-		w.all(func(b *fakeBroker) { b.opens = storage.ErrDiskFull })
+		topic := w.AddTopic("t")
+		r := w.Topic(topic.UID).Owners()[0].ID
+		w.all(func(b *fakecluster.Broker) { b.OpenErr = storage.ErrDiskFull })
 		for range 10 {
 			if _, err := c.ensureHead(t.Context(), r); !errors.Is(err, storage.ErrDiskFull) || errors.Is(err, storage.ErrUnavailable) {
 				t.Fatal(err)
 			}
 			after(time.Second)
 		}
-		w.all(func(b *fakeBroker) { b.opens = nil })
+		w.all(func(b *fakecluster.Broker) { b.OpenErr = nil })
 		if seg, err := c.ensureHead(t.Context(), r); err != nil || seg.ID.Seq != 0 {
 			t.Errorf("with room the head is %+v, %v", seg, err)
 		}
@@ -150,27 +151,20 @@ func TestFailedStorageCountsForNothing(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		quiet := w.open(w.topic("quiet"), 2, brokerB, brokerA, brokerC)
-		w.sealedOn(w.topic("sealed"), brokerA, brokerB, brokerC)
-		if s := c.Shortage(false); s.Segments != 0 {
+		quiet := w.AddOpen(w.AddTopic("quiet"), 2, brokerB, brokerA, brokerC)
+		w.AddSealed(w.AddTopic("sealed"), brokerA, brokerB, brokerC)
+		if s := w.repair(c).Shortage(false); s.Segments != 0 {
 			t.Fatalf("all is well: %+v", s)
 		}
-		w.do(func() { w.brokers[brokerB].failed = true })
+		w.Do(func() { w.Brokers[brokerB].Failed = true })
 		c.spawn(c.reconcileLoop)
 		after(5 * time.Second)
-		r := w.now(quiet.ID.Range.Topic).Owners()[0]
-		if r.Open == nil || slices.Contains(r.Open.Replicas, brokerB) || w.segment(quiet.ID).State != metadata.SegmentSealed {
+		r := w.Topic(quiet.ID.Range.Topic).Owners()[0]
+		if r.Open == nil || slices.Contains(r.Open.Replicas, brokerB) || w.Segment(quiet.ID).State != metadata.SegmentSealed {
 			t.Errorf("the range has %+v", r.Open)
 		}
-		if s := c.Shortage(false); s.Segments != 2 || s.Missing == 0 {
+		if s := w.repair(c).Shortage(false); s.Segments != 2 || s.Missing == 0 {
 			t.Errorf("copies on it count: %+v", s)
-		}
-		if c.leaves(brokerB) {
-			t.Error("its copies are made elsewhere at once")
-		}
-		after(2 * goneFor)
-		if !c.leaves(brokerB) {
-			t.Error("its copies are never made elsewhere")
 		}
 	})
 }
@@ -181,19 +175,19 @@ func TestFullHeadIsPassedBy(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
-		seg := w.open(w.topic("t"), 2, brokerB, brokerA, brokerC)
-		w.all(func(b *fakeBroker) { b.full = true })
+		seg := w.AddOpen(w.AddTopic("t"), 2, brokerB, brokerA, brokerC)
+		w.all(func(b *fakecluster.Broker) { b.Full = true })
 		c.spawn(c.reconcileLoop)
 		after(time.Minute)
-		if s := w.segment(seg.ID); s.State != metadata.SegmentOpen {
+		if s := w.Segment(seg.ID); s.State != metadata.SegmentOpen {
 			t.Fatalf("closed as %s though no disk has room", s.SealReason)
 		}
 		if by := c.AllBlocked()[seg.ID.Range]; !strings.Contains(by, "full") {
 			t.Errorf("it waits for %q", by)
 		}
-		w.all(func(b *fakeBroker) { b.full = b.id == brokerB })
+		w.all(func(b *fakecluster.Broker) { b.Full = b.ID == brokerB })
 		after(5 * time.Second)
-		if r := w.now(seg.ID.Range.Topic).Owners()[0]; r.Open == nil || r.Open.Primary() == brokerB {
+		if r := w.Topic(seg.ID.Range.Topic).Owners()[0]; r.Open == nil || r.Open.Primary() == brokerB {
 			t.Errorf("the range is headed by %+v", r.Open)
 		}
 	})
@@ -209,22 +203,22 @@ func TestPassThatEndsAnywhereIsTakenUp(t *testing.T) {
 			bubble(t, func(t *testing.T) {
 				w := newWorld(t, brokerA, brokerB, brokerC)
 				c := w.coordinator()
-				seg := w.open(w.topic("t"), 2, brokerB, brokerA, brokerC)
+				seg := w.AddOpen(w.AddTopic("t"), 2, brokerB, brokerA, brokerC)
 				ctx, cancel := context.WithCancel(t.Context())
 				defer cancel()
-				w.do(func() {
-					w.live = []storage.SegmentID{seg.ID}
-					w.onCall = func(n int) {
+				w.Do(func() {
+					w.LiveSegments = []storage.SegmentID{seg.ID}
+					w.OnCall = func(n int) {
 						if n == ends+1 {
 							cancel()
 						}
 					}
 				})
 				over = c.pass(ctx, seg.ID, why) == nil && ctx.Err() == nil
-				c.spawn(c.upkeep.FinishLoop)
+				c.spawn(w.repair(c).Upkeep.FinishLoop)
 				c.spawn(c.reconcileLoop)
 				after(15 * time.Second)
-				if s := w.segment(seg.ID); s.State == metadata.SegmentOpen && w.fences() > 0 {
+				if s := w.Segment(seg.ID); s.State == metadata.SegmentOpen && w.CountFences() > 0 {
 					t.Errorf("a pass for %s that ended at call %d leaves fenced replicas under an open record", why, ends+1)
 				}
 			})
@@ -242,17 +236,17 @@ func TestDeletedTopicWaitsQuietly(t *testing.T) {
 		c := w.coordinator()
 		var log bytes.Buffer
 		c.log = slog.New(slog.NewTextHandler(&log, nil))
-		topic := w.topic("t")
-		w.sealedOn(topic, brokerA, brokerB, brokerC)
-		w.must(&metadata.DeleteTopic{Name: topic.Name, UID: topic.UID, Nonce: metadata.Nonce{9}, ExpectVersion: w.now(topic.UID).MetaVersion, Time: 4})
-		w.do(func() { w.brokers[brokerC].away = true })
+		topic := w.AddTopic("t")
+		w.AddSealed(topic, brokerA, brokerB, brokerC)
+		w.MustApply(&metadata.DeleteTopic{Name: topic.Name, UID: topic.UID, Nonce: metadata.Nonce{9}, ExpectVersion: w.Topic(topic.UID).MetaVersion, Time: 4})
+		w.Do(func() { w.Brokers[brokerC].Unreachable = true })
 		c.spawn(c.reconcileLoop)
 		after(5*time.Minute - time.Second)
 		synctest.Wait()
 		if n := strings.Count(log.String(), "its data not yet"); n != 5 {
 			t.Errorf("told %d times in five minutes", n)
 		}
-		w.do(func() { w.brokers[brokerC].away = false })
+		w.Do(func() { w.Brokers[brokerC].Unreachable = false })
 		after(removeAgain)
 		if _, ok := w.CachedTopicByUID(topic.UID); ok {
 			t.Error("the topic is still there")

@@ -293,3 +293,25 @@ func (c *chooser) reached() (n int) {
 	}
 	return n
 }
+
+// CountAvailable returns how many brokers of a replica set are online with working storage, and how many of those are writable.
+func CountAvailable(set []storage.BrokerID, brokers map[storage.BrokerID]Broker) (available, writable int) {
+	for _, id := range set {
+		if b, known := brokers[id]; known && !b.Absent && !b.Failed {
+			available++
+			if b.Writable() {
+				writable++
+			}
+		}
+	}
+	return available, writable
+}
+
+// ByID indexes brokers by their id.
+func ByID(brokers []Broker) map[storage.BrokerID]Broker {
+	out := make(map[storage.BrokerID]Broker, len(brokers))
+	for _, b := range brokers {
+		out[b.ID] = b
+	}
+	return out
+}

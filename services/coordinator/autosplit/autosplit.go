@@ -1,7 +1,7 @@
-// Package growth notices which ranges get more than their policy wants a range to have, and would be better off as two. history.go decides that, from the traffic alone.
+// Package autosplit notices which ranges get more than their policy wants a range to have, and would be better off as two. history.go decides that, from the traffic alone.
 //
 // Run owns the only goroutine. Nothing survives a restart, or a move of the range to another broker: then the time of observation begins anew.
-package growth
+package autosplit
 
 import (
 	"context"

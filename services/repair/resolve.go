@@ -1,4 +1,4 @@
-package coordinator
+package repair
 
 import (
 	"context"
@@ -8,17 +8,20 @@ import (
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/replica/heal"
+	"github.com/malachilog/malachi/services/repair/heal"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/replication"
 )
 
-// resolvePatience bounds one order of an operator: copies are read whole.
-const resolvePatience = 10 * time.Minute
+const (
+	resolvePatience = 10 * time.Minute // one Resolve call, which reads whole replicas
+	verifyTimeout   = time.Minute      // reading one replica
+	pingTimeout     = time.Second
+)
 
 // Resolution is what is left of a segment, and what became of an order to give the rest up.
 type Resolution struct {
@@ -43,15 +46,15 @@ type CopyState struct {
 // which must begin at lostFrom; of an open one (giveUp) what only replicas of decommissioned or removed brokers held. With neither it changes
 // nothing. A broker that is only away is never counted as without a copy (INV-R5). The answer describes the segment in any case. Errors:
 // storage.ErrConflict with what stands against it, ErrInvalid, ErrUnknownSegment, ErrTopicNotFound, ErrUnavailable.
-func (c *Coordinator) Resolve(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (Resolution, error) {
-	b, ok := c.deps.ControlPlane.CoordinatorOf(id.Range.Topic)
+func (s *Service) Resolve(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (Resolution, error) {
+	b, ok := s.deps.ControlPlane.CoordinatorOf(id.Range.Topic)
 	if !ok {
 		return Resolution{}, fmt.Errorf("resolve %s: the topic's metadata has no leader: %w", id, storage.ErrUnavailable)
 	}
-	if b == c.cfg.Self {
-		return c.resolve(ctx, id, lostFrom, giveUp)
+	if b == s.cfg.Self {
+		return s.resolve(ctx, id, lostFrom, giveUp)
 	}
-	client, err := c.client(b)
+	client, err := s.deps.Peers.Client(b)
 	if err != nil {
 		return Resolution{}, err
 	}
@@ -60,22 +63,25 @@ func (c *Coordinator) Resolve(ctx context.Context, id storage.SegmentID, lostFro
 		n := uint64(*lostFrom)
 		req.LostFrom = &n
 	}
-	res, err := client.Resolve(ctx, req)
+	res, err := intrav1connect.NewCoordinatorServiceClient(client).Resolve(ctx, req)
 	if err != nil {
 		return Resolution{}, rpc.PeerCallError(ctx, b, err)
 	}
 	return fromResolveResponse(res), nil
 }
 
-func (c *Coordinator) resolve(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (Resolution, error) {
+func (s *Service) resolve(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (Resolution, error) {
 	ctx, cancel := context.WithTimeout(ctx, resolvePatience)
 	defer cancel()
-	t, err := c.deps.ControlPlane.CachedActiveTopic(id.Range.Topic)
+	t, err := s.deps.ControlPlane.CachedActiveTopic(id.Range.Topic)
 	if err == nil {
-		err = c.refreshCache(ctx, t) // a broker that the cache lacks would count as removed
+		_, err = s.deps.ControlPlane.ReadTopic(ctx, t.Name)
 	}
 	if err == nil {
-		t, err = c.deps.ControlPlane.CachedActiveTopic(id.Range.Topic)
+		_, err = s.deps.ControlPlane.ReadState(ctx) // a broker that the cache lacks would count as removed
+	}
+	if err == nil {
+		t, err = s.deps.ControlPlane.CachedActiveTopic(id.Range.Topic)
 	}
 	if err != nil {
 		return Resolution{}, fmt.Errorf("resolve %s: %w", id, err)
@@ -89,16 +95,16 @@ func (c *Coordinator) resolve(ctx context.Context, id storage.SegmentID, lostFro
 	case seg.State != metadata.SegmentOpen && giveUp:
 		return Resolution{}, fmt.Errorf("resolve %s: it is %s: say from where it is lost instead: %w", id, seg.State, storage.ErrInvalid)
 	case seg.State == metadata.SegmentOpen:
-		return c.resolveOpen(ctx, seg, giveUp)
+		return s.resolveOpen(ctx, seg, giveUp)
 	}
-	return c.resolveSealed(ctx, t, seg, lostFrom)
+	return s.resolveSealed(ctx, t, seg, lostFrom)
 }
 
-func (c *Coordinator) resolveSealed(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, lostFrom *storage.Offset) (Resolution, error) {
+func (s *Service) resolveSealed(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, lostFrom *storage.Offset) (Resolution, error) {
 	if !seg.HasData() {
 		return Resolution{Advice: "it holds nothing that could be lost"}, nil
 	}
-	h := c.gather(ctx, seg)
+	h := s.gather(ctx, seg)
 	out := h.resolution(seg)
 	if lostFrom == nil {
 		return out, nil
@@ -109,7 +115,7 @@ func (c *Coordinator) resolveSealed(ctx context.Context, t *metadata.Topic, seg 
 	case *out.CanLoseFrom != *lostFrom:
 		return out, fmt.Errorf("resolve %s: %s: %w", seg.ID, out.Advice, storage.ErrInvalid)
 	}
-	nonce, err := c.deps.ControlPlane.NewNonce()
+	nonce, err := s.deps.ControlPlane.NewNonce()
 	if err != nil {
 		return out, err
 	}
@@ -119,24 +125,24 @@ func (c *Coordinator) resolveSealed(ctx context.Context, t *metadata.Topic, seg 
 	if h.left.End > storage.EndBefore(seg.Base) {
 		cmd.DataBytes, cmd.Digest = uint64(h.left.Bytes), h.left.Digest
 	}
-	if _, err := c.deps.ControlPlane.ResolveSegment(ctx, cmd); err != nil {
+	if _, err := s.deps.ControlPlane.ResolveSegment(ctx, cmd); err != nil {
 		return out, err
 	}
-	c.log.WarnContext(ctx, "a loss was recorded by an operator's order", "topic", t.Name, "segment", seg.ID.String(), "lost_from", uint64(*lostFrom), "recorded_end", uint64(seg.End))
-	if slices.Contains(seg.Replicas, c.cfg.Self) {
-		c.Damaged(seg.ID)
+	s.log.WarnContext(ctx, "a loss was recorded by an operator's order", "topic", t.Name, "segment", seg.ID.String(), "lost_from", uint64(*lostFrom), "recorded_end", uint64(seg.End))
+	if slices.Contains(seg.Replicas, s.cfg.Self) {
+		s.Upkeep.Damaged(seg.ID)
 	}
 	out.CanLoseFrom, out.Advice = nil, "the loss is recorded; copies are brought to what is left, and readers are told"
 	return out, nil
 }
 
 // gather asks every broker that should hold a copy of a sealed segment how far it verifies. If none is intact, all of them are read together, with the object.
-func (c *Coordinator) gather(ctx context.Context, seg *metadata.Segment) (h holdings) {
+func (s *Service) gather(ctx context.Context, seg *metadata.Segment) (h holdings) {
 	for _, b := range slices.Concat(seg.Replicas, seg.Incoming()) {
-		have, err := c.prefix(ctx, b, seg.ID, heal.Recorded(seg).End)
+		have, err := s.prefix(ctx, b, seg.ID, heal.Recorded(seg).End)
 		if err != nil {
 			have = wire.Prefix{Fault: err.Error()}
-			if !c.gone(b) {
+			if !s.gone(b) {
 				h.away = append(h.away, b)
 			}
 		}
@@ -145,41 +151,41 @@ func (c *Coordinator) gather(ctx context.Context, seg *metadata.Segment) (h hold
 	if len(h.intact(seg)) > 0 {
 		return h
 	}
-	h.left, h.err = c.deps.Copies.Assemble(ctx, seg)
+	h.left, h.err = s.deps.Copies.Assemble(ctx, seg)
 	for _, b := range h.left.Silent {
-		if !c.gone(b) && !slices.Contains(h.away, b) {
+		if !s.gone(b) && !slices.Contains(h.away, b) {
 			h.away = append(h.away, b)
 		}
 	}
 	return h
 }
 
-func (c *Coordinator) prefix(ctx context.Context, b storage.BrokerID, id storage.SegmentID, limit storage.End) (wire.Prefix, error) {
-	w, err := c.way(b)
+func (s *Service) prefix(ctx context.Context, b storage.BrokerID, id storage.SegmentID, limit storage.End) (wire.Prefix, error) {
+	w, err := s.way(b)
 	if err != nil {
 		return wire.Prefix{}, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, extendPatience)
+	ctx, cancel := context.WithTimeout(ctx, verifyTimeout)
 	defer cancel()
 	return w.Prefix(ctx, id, limit)
 }
 
 // gone reports whether an operator has given a broker up: decommissioning, or removed.
-func (c *Coordinator) gone(b storage.BrokerID) bool {
-	rec, known := c.deps.ControlPlane.CachedState().Broker(b)
+func (s *Service) gone(b storage.BrokerID) bool {
+	rec, known := s.deps.ControlPlane.CachedState().Broker(b)
 	return !known || rec.State == root.BrokerDecommissioning
 }
 
 // resolveOpen seals an open segment that can't get its votes any more.
-func (c *Coordinator) resolveOpen(ctx context.Context, seg *metadata.Segment, giveUp bool) (out Resolution, err error) {
+func (s *Service) resolveOpen(ctx context.Context, seg *metadata.Segment, giveUp bool) (out Resolution, err error) {
 	var there, away, gone []storage.BrokerID
 	for _, b := range seg.Replicas {
 		state := CopyState{Broker: b}
-		switch err := c.answers(ctx, b, seg.ID); {
+		switch err := s.answers(ctx, b, seg.ID); {
 		case err == nil:
 			state.Reached = true
 			there = append(there, b)
-		case c.gone(b):
+		case s.gone(b):
 			state.Fault = err.Error()
 			gone = append(gone, b)
 		default:
@@ -196,20 +202,20 @@ func (c *Coordinator) resolveOpen(ctx context.Context, seg *metadata.Segment, gi
 	if !may {
 		return out, fmt.Errorf("resolve %s: %s: %w", seg.ID, advice, storage.ErrConflict)
 	}
-	if err := c.runPass(ctx, seg.ID, replication.ReasonOperator, gone, nil); err != nil {
+	if err := s.deps.Coordinator.SealWithout(ctx, seg.ID, gone); err != nil {
 		return out, err
 	}
-	c.log.WarnContext(ctx, "replicas were given up by an operator's order", "segment", seg.ID.String(), "brokers", fmt.Sprint(gone))
+	s.log.WarnContext(ctx, "replicas were given up by an operator's order", "segment", seg.ID.String(), "brokers", fmt.Sprint(gone))
 	out.Advice = "the segment is closed at what was left, and readers are told of the loss"
 	return out, nil
 }
 
-func (c *Coordinator) answers(ctx context.Context, b storage.BrokerID, id storage.SegmentID) error {
-	w, err := c.way(b)
+func (s *Service) answers(ctx context.Context, b storage.BrokerID, id storage.SegmentID) error {
+	w, err := s.way(b)
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, askPatience)
+	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
 	defer cancel()
 	_, err = w.Ask(ctx, id)
 	if errors.Is(err, storage.ErrUnknownSegment) {
@@ -218,13 +224,16 @@ func (c *Coordinator) answers(ctx context.Context, b storage.BrokerID, id storag
 	return err
 }
 
-// Resolve is Coordinator.Resolve for another broker.
-func (s *Server) Resolve(ctx context.Context, req *intrav1.ResolveRequest) (*intrav1.ResolveResponse, error) {
+// ResolveHandler implements the Resolve method of intrav1connect.CoordinatorServiceHandler.
+type ResolveHandler struct{ Service *Service }
+
+// Resolve handles a request that another broker forwarded to the topic's coordinator.
+func (h ResolveHandler) Resolve(ctx context.Context, req *intrav1.ResolveRequest) (*intrav1.ResolveResponse, error) {
 	id, err := rpc.ParseSegmentKey(req.GetSegment())
 	if err != nil {
 		return nil, err
 	}
-	if !s.c.leads(id.Range.Topic) {
+	if !h.Service.leads(id.Range.Topic) {
 		return nil, fmt.Errorf("topic %s is coordinated elsewhere: %w", id.Range.Topic, storage.ErrStaleRoute)
 	}
 	var from *storage.Offset
@@ -232,7 +241,7 @@ func (s *Server) Resolve(ctx context.Context, req *intrav1.ResolveRequest) (*int
 		o := storage.Offset(req.GetLostFrom())
 		from = &o
 	}
-	res, err := s.c.resolve(ctx, id, from, req.GetGiveUp())
+	res, err := h.Service.resolve(ctx, id, from, req.GetGiveUp())
 	if err != nil {
 		return nil, err
 	}

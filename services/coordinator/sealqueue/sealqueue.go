@@ -1,8 +1,8 @@
-// Package desk admits a bounded number of passes at a time. Ranges that somebody reads or writes come first. Those that were blocked come last, for they may be blocked
+// Package sealqueue admits a bounded number of passes at a time. Ranges that somebody reads or writes come first. Those that were blocked come last, for they may be blocked
 // again. A pass that only waits for a broker leaves its place.
 //
 // It starts no goroutine. Its lock is held for no longer than it takes to change the lines.
-package desk
+package sealqueue
 
 import (
 	"context"

@@ -1,4 +1,4 @@
-package coordinator
+package repair
 
 import (
 	"errors"
@@ -7,7 +7,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/replica/heal"
+	"github.com/malachilog/malachi/services/repair/heal"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 )

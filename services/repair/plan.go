@@ -1,4 +1,4 @@
-package coordinator
+package repair
 
 import (
 	"context"
@@ -9,9 +9,9 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/coordinator/upkeep"
 	"github.com/malachilog/malachi/services/placement"
-	"github.com/malachilog/malachi/services/replica/heal"
+	"github.com/malachilog/malachi/services/repair/heal"
+	"github.com/malachilog/malachi/services/repair/upkeep"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -29,23 +29,23 @@ const (
 
 // copiesLoop keeps the wanted number of copies of the sealed segments that this broker coordinates: it records where new ones are to be made, and takes
 // back targets that will never get one.
-func (c *Coordinator) copiesLoop(ctx context.Context) {
-	c.eachLook(ctx, func() (busy bool) {
-		brokers, under := c.deps.Brokers(), 0
-		known := c.known()
-		for t, seg := range upkeep.Sealed(c.topics(true)) {
+func (s *Service) copiesLoop(ctx context.Context) {
+	s.eachLook(ctx, func() (busy bool) {
+		brokers, under := s.deps.Brokers(), 0
+		known := placement.ByID(s.deps.Brokers())
+		for t, seg := range upkeep.Sealed(s.topics(true)) {
 			for _, b := range seg.Incoming() {
 				if !known[b].Degraded { // its copies may never finish, and would hold up all others
 					under++
 				}
 			}
-			cmd := c.copyStep(t, seg, brokers, under)
+			cmd := s.copyStep(t, seg, brokers, under)
 			adds := cmd != nil && !dropsCopy(seg, cmd)
 			if adds && cmd.Change == metadata.ReplicaIncoming {
 				under++
 			}
 			busy = busy || adds
-			if ctx.Err() != nil || adds && !c.updateReplicas(ctx, cmd) {
+			if ctx.Err() != nil || adds && !s.updateReplicas(ctx, cmd) {
 				break
 			}
 		}
@@ -55,14 +55,14 @@ func (c *Coordinator) copiesLoop(ctx context.Context) {
 
 // dropLoop takes copies off the record that are not wanted any more: of brokers that leave, of evicted segments, and those beyond what the policy wants.
 // It is apart from copiesLoop because it reads the others whole before each.
-func (c *Coordinator) dropLoop(ctx context.Context) {
-	c.eachLook(ctx, func() (busy bool) {
-		brokers := c.deps.Brokers()
-		for t, seg := range upkeep.Sealed(c.topics(true)) {
-			cmd := c.copyStep(t, seg, brokers, 0)
-			drops := cmd != nil && dropsCopy(seg, cmd) && c.othersProved(ctx, seg, cmd)
+func (s *Service) dropLoop(ctx context.Context) {
+	s.eachLook(ctx, func() (busy bool) {
+		brokers := s.deps.Brokers()
+		for t, seg := range upkeep.Sealed(s.topics(true)) {
+			cmd := s.copyStep(t, seg, brokers, 0)
+			drops := cmd != nil && dropsCopy(seg, cmd) && s.othersProved(ctx, seg, cmd)
 			busy = busy || drops
-			if ctx.Err() != nil || drops && !c.updateReplicas(ctx, cmd) {
+			if ctx.Err() != nil || drops && !s.updateReplicas(ctx, cmd) {
 				break
 			}
 		}
@@ -71,7 +71,7 @@ func (c *Coordinator) dropLoop(ctx context.Context) {
 }
 
 // eachLook calls look again and again: soon if it was busy.
-func (c *Coordinator) eachLook(ctx context.Context, look func() (busy bool)) {
+func (s *Service) eachLook(ctx context.Context, look func() (busy bool)) {
 	next := copiesEvery
 	for {
 		if pause.For(ctx, next) != nil {
@@ -84,10 +84,10 @@ func (c *Coordinator) eachLook(ctx context.Context, look func() (busy bool)) {
 }
 
 // updateReplicas proposes a step. False: there was no answer, so the loop stops and looks again.
-func (c *Coordinator) updateReplicas(ctx context.Context, cmd *metadata.UpdateReplicas) bool {
-	if _, err := c.deps.ControlPlane.UpdateReplicas(ctx, *cmd); err != nil && !errors.Is(err, storage.ErrConflict) {
+func (s *Service) updateReplicas(ctx context.Context, cmd *metadata.UpdateReplicas) bool {
+	if _, err := s.deps.ControlPlane.UpdateReplicas(ctx, *cmd); err != nil && !errors.Is(err, storage.ErrConflict) {
 		if ctx.Err() == nil {
-			c.log.WarnContext(ctx, "replicas not changed", "segment", cmd.Segment.String(), "error", err)
+			s.log.WarnContext(ctx, "replicas not changed", "segment", cmd.Segment.String(), "error", err)
 		}
 		return false
 	}
@@ -100,16 +100,16 @@ func dropsCopy(seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
 }
 
 // copyStep is the next change of a segment's copies, or nil. How many are wanted is what the policy wants now.
-func (c *Coordinator) copyStep(t *metadata.Topic, seg *metadata.Segment, brokers []placement.Broker, under int) *metadata.UpdateReplicas {
-	stay, leave := c.staying(seg)
-	policy := c.copyPolicy(t, seg, len(stay))
+func (s *Service) copyStep(t *metadata.Topic, seg *metadata.Segment, brokers []placement.Broker, under int) *metadata.UpdateReplicas {
+	stay, leave := s.staying(seg)
+	policy := s.copyPolicy(t, seg, len(stay))
 	step := func(change metadata.ReplicaChange, b storage.BrokerID) *metadata.UpdateReplicas {
 		return &metadata.UpdateReplicas{
 			TopicName: t.Name, Topic: t.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion), Change: change, Broker: b, Wanted: policy.ReplicationFactor,
 		}
 	}
 	for _, b := range seg.Incoming() {
-		if c.leaves(b) || c.deps.Absent(b) > neverCame {
+		if s.leaves(b) || s.deps.Absent(b) > neverCame {
 			return step(metadata.ReplicaDrop, b) // it will never come
 		}
 	}
@@ -142,7 +142,7 @@ func (c *Coordinator) copyStep(t *metadata.Topic, seg *metadata.Segment, brokers
 		}
 	case have > wanted && len(seg.Incoming()) > 0:
 		return step(metadata.ReplicaDrop, seg.Incoming()[len(seg.Incoming())-1]) // fewer are wanted than when it was recorded
-	case len(leave) > 0 && wanted == 0 && c.deps.Absent(leave[0]) == 0:
+	case len(leave) > 0 && wanted == 0 && s.deps.Absent(leave[0]) == 0:
 		return nil // a holder that is there lets go by itself
 	case len(leave) > 0 && len(stay) >= wanted:
 		return step(metadata.ReplicaDrop, leave[0])
@@ -159,8 +159,8 @@ func (c *Coordinator) copyStep(t *metadata.Topic, seg *metadata.Segment, brokers
 
 // copyPolicy is the policy by which copies of a sealed segment are made and dropped. Where the topic's does not exist, no copy is dropped for being too
 // many, and no more are made than were wanted when the segment was opened.
-func (c *Coordinator) copyPolicy(t *metadata.Topic, seg *metadata.Segment, stay int) root.Policy {
-	policy, resolved := c.deps.ControlPlane.CachedPolicyOf(t)
+func (s *Service) copyPolicy(t *metadata.Topic, seg *metadata.Segment, stay int) root.Policy {
+	policy, resolved := s.deps.ControlPlane.CachedPolicyOf(t)
 	if !resolved {
 		policy.ReplicationFactor = max(int(seg.ReplicationFactor), stay)
 	}
@@ -168,9 +168,9 @@ func (c *Coordinator) copyPolicy(t *metadata.Topic, seg *metadata.Segment, stay 
 }
 
 // staying parts the brokers that hold copies of a segment into those that stay and those that leave.
-func (c *Coordinator) staying(seg *metadata.Segment) (stay, leave []storage.BrokerID) {
+func (s *Service) staying(seg *metadata.Segment) (stay, leave []storage.BrokerID) {
 	for _, b := range seg.Replicas {
-		if c.leaves(b) {
+		if s.leaves(b) {
 			leave = append(leave, b)
 		} else {
 			stay = append(stay, b)
@@ -182,28 +182,28 @@ func (c *Coordinator) staying(seg *metadata.Segment) (stay, leave []storage.Brok
 // othersProved reports whether as many copies as are wanted are whole without the one that is to go. That a broker is on record as holding one says that it was
 // in the set when the segment was sealed: it may have been away then, or its copy may have rotted since. So they are read. None is needed of a
 // segment that was evicted to none, if this broker sees its object, and of one that lies before the start of its range.
-func (c *Coordinator) othersProved(ctx context.Context, seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
+func (s *Service) othersProved(ctx context.Context, seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
 	if seg.DeleteTime() != 0 {
 		return true
 	}
-	stay, _ := c.staying(seg)
+	stay, _ := s.staying(seg)
 	stay = slices.DeleteFunc(stay, func(b storage.BrokerID) bool { return b == cmd.Broker })
 	wanted := seg.WantedCopies(cmd.Wanted)
 	if len(stay) < wanted {
 		return false
 	}
-	if wanted == 0 && seg.Object != nil && c.deps.CheckObject(ctx, seg) == nil {
+	if wanted == 0 && seg.Object != nil && s.deps.CheckObject(ctx, seg) == nil {
 		return true
 	}
 	whole, proved := heal.Recorded(seg), 0
 	for _, b := range stay {
-		have, err := c.prefix(ctx, b, seg.ID, whole.End)
+		have, err := s.prefix(ctx, b, seg.ID, whole.End)
 		if err == nil && have.Found && have.Recorded == whole {
 			proved++
 		}
 	}
 	if proved < max(wanted, 1) {
-		c.log.DebugContext(ctx, "a copy that is not wanted stays: too few others are proved", "segment", seg.ID.String(), "proved", proved, "wanted", wanted)
+		s.log.DebugContext(ctx, "a copy that is not wanted stays: too few others are proved", "segment", seg.ID.String(), "proved", proved, "wanted", wanted)
 		return false
 	}
 	return true
@@ -221,10 +221,10 @@ func spare(seg *metadata.Segment, brokers []placement.Broker) (n int) {
 
 // leaves reports whether a broker's copies are to be made elsewhere: it is being decommissioned, was removed, or has been away, or its storage has failed, for
 // long.
-func (c *Coordinator) leaves(b storage.BrokerID) bool {
-	st := c.deps.ControlPlane.CachedState()
+func (s *Service) leaves(b storage.BrokerID) bool {
+	st := s.deps.ControlPlane.CachedState()
 	rec, _ := st.Broker(b) // a miss may be a broker that has just joined
-	return st.WasRemoved(b) || rec.State == root.BrokerDecommissioning || c.deps.Absent(b) > goneFor || c.history.failedFor(b, c.deps.Now()) > goneFor
+	return st.WasRemoved(b) || rec.State == root.BrokerDecommissioning || s.deps.Absent(b) > goneFor || s.deps.Coordinator.StorageFailedFor(b) > goneFor
 }
 
 // Shortage sums up what has fewer copies than wanted. Copies on brokers that are away, or whose storage has failed, do not count.
@@ -238,28 +238,28 @@ type Shortage struct {
 }
 
 // Shortage is that of all topics, or only of those that this broker coordinates.
-func (c *Coordinator) Shortage(ledOnly bool) (s Shortage) {
-	brokers := c.known()
-	for t, seg := range upkeep.Sealed(c.topics(ledOnly)) {
+func (s *Service) Shortage(ledOnly bool) (sum Shortage) {
+	brokers := placement.ByID(s.deps.Brokers())
+	for t, seg := range upkeep.Sealed(s.topics(ledOnly)) {
 		_, size, _ := seg.Remaining()
-		there, _ := able(seg.Replicas, brokers)
-		if short := seg.WantedCopies(c.copyPolicy(t, seg, 0).ReplicationFactor) - there; short > 0 && seg.DeleteTime() == 0 {
-			s.Segments++
-			s.Missing += int64(short) * int64(size)
+		there, _ := placement.CountAvailable(seg.Replicas, brokers)
+		if short := seg.WantedCopies(s.copyPolicy(t, seg, 0).ReplicationFactor) - there; short > 0 && seg.DeleteTime() == 0 {
+			sum.Segments++
+			sum.Missing += int64(short) * int64(size)
 		}
-		s.Coming += len(seg.Incoming())
-		s.ComingBytes += int64(len(seg.Incoming())) * int64(size)
+		sum.Coming += len(seg.Incoming())
+		sum.ComingBytes += int64(len(seg.Incoming())) * int64(size)
 	}
-	for t := range c.topics(ledOnly) {
+	for t := range s.topics(ledOnly) {
 		for _, r := range t.Owners() {
 			if r.Open == nil {
 				continue
 			}
-			there, _ := able(r.Open.Replicas, brokers)
-			if policy, err := c.policyOf(r); err == nil && there < policy.ReplicationFactor {
-				s.Open++
+			there, _ := placement.CountAvailable(r.Open.Replicas, brokers)
+			if policy, err := s.deps.Coordinator.NextPolicy(r); err == nil && there < policy.ReplicationFactor {
+				sum.Open++
 			}
 		}
 	}
-	return s
+	return sum
 }

@@ -1,0 +1,369 @@
+package repair
+
+import (
+	"errors"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/storage"
+)
+
+// step makes the next change of a segment's copies, if there is one.
+func (w *world) step(c *Service, id storage.SegmentID) *metadata.UpdateReplicas {
+	w.T.Helper()
+	t := w.Topic(id.Range.Topic)
+	cmd := c.copyStep(t, t.Segment(id), c.deps.Brokers(), 0)
+	if cmd == nil || dropsCopy(t.Segment(id), cmd) && !c.othersProved(w.T.Context(), t.Segment(id), cmd) {
+		return nil
+	}
+	if _, err := w.UpdateReplicas(w.T.Context(), *cmd); err != nil {
+		w.T.Fatal(err)
+	}
+	return cmd
+}
+
+// TestCopyIsMadeBeforeOneIsDropped: the copy of a broker that leaves goes only after another was recorded as coming, made, proved and confirmed.
+func TestCopyIsMadeBeforeOneIsDropped(t *testing.T) {
+	inv.Covers(t, "INV-R1")
+	leaves := map[string]func(w *world){
+		"decommissioned": func(w *world) { w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDecommissioning }) },
+		"gone for long":  func(w *world) { w.Absent[brokerC] = goneFor + time.Second },
+		"removed": func(w *world) {
+			w.State.Brokers = slices.DeleteFunc(w.State.Brokers, func(b root.Broker) bool { return b.ID == brokerC })
+			w.State.Removed = []storage.BrokerID{brokerC}
+		},
+	}
+	for name, leave := range leaves {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
+			c := w.service()
+			seg := w.AddSealed(w.AddTopic("t"), brokerA, brokerB, brokerC)
+			w.SetIntact(true)
+			if cmd := w.step(c, seg.ID); cmd != nil {
+				t.Fatalf("nothing is wanting, and it does %+v", cmd)
+			}
+			leave(w)
+			w.step(c, seg.ID)
+			if s := w.Segment(seg.ID); len(s.Replicas) != 3 || !slices.Equal(s.Incoming(), []storage.BrokerID{brokerD}) {
+				t.Fatalf("replicas %v, incoming %v", s.Replicas, s.Incoming())
+			}
+			if cmd := w.step(c, seg.ID); cmd != nil {
+				t.Fatalf("the copy is not made yet, and it does %+v", cmd)
+			}
+			// The target makes it: not confirmed unless it is proved.
+			w.Self = brokerD
+			target := w.service()
+			w.Do(func() { w.HealErr = storage.ErrCorrupt })
+			target.Upkeep.Heal(t.Context())
+			if s := w.Segment(seg.ID); slices.Contains(s.Replicas, brokerD) {
+				t.Fatal("a copy that was not proved was confirmed")
+			}
+			if cmd := w.step(c, seg.ID); cmd != nil {
+				t.Fatalf("the copy is not proved, and it does %+v", cmd)
+			}
+			w.Do(func() { w.HealErr = nil })
+			target.Upkeep.Heal(t.Context())
+			w.step(c, seg.ID)
+			if s := w.Segment(seg.ID); !slices.Equal(s.Replicas, []storage.BrokerID{brokerA, brokerB, brokerD}) || len(s.Incoming()) > 0 {
+				t.Fatalf("replicas %v, incoming %v", s.Replicas, s.Incoming())
+			}
+			if cmd := w.step(c, seg.ID); cmd != nil {
+				t.Fatalf("all is as wanted, and it does %+v", cmd)
+			}
+			want := []string{"incoming d4", "heal", "heal", "confirm d4", "drop c3"}
+			if !slices.Equal(w.Commands, want) {
+				t.Errorf("it was done %v, want %v", w.Commands, want)
+			}
+		})
+	}
+}
+
+// steps makes all changes that a segment needs, with every target proving its copy, and returns who holds copies then.
+func (w *world) steps(id storage.SegmentID) []storage.BrokerID {
+	w.T.Helper()
+	c := w.service()
+	for range 50 {
+		for _, b := range w.Segment(id).Incoming() {
+			w.Self = b
+			w.service().Upkeep.Heal(w.T.Context())
+		}
+		w.Self = brokerA
+		if w.step(c, id) == nil {
+			return w.Segment(id).Replicas
+		}
+	}
+	w.T.Fatal("its copies are changed again and again")
+	return nil
+}
+
+// TestSealedCopiesFollowThePolicy: a raised replication factor reaches what was sealed before, a lowered one too, and copies go only while as many others as are
+// wanted are read and found whole: that a broker is on record as holding one does not say that it does.
+func TestSealedCopiesFollowThePolicy(t *testing.T) {
+	inv.Covers(t, "INV-R1", "INV-R5")
+	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
+	w.SetReplicationFactor(1)
+	topic := w.AddTopic("t")
+	w.SetIntact(true)
+	one := w.AddOpen(topic, 1, brokerA)
+	nonce, _ := w.NewNonce()
+	seg := w.MustApply(&metadata.SealSegment{
+		TopicName: "t", Topic: topic.UID, Segment: one.ID, Nonce: nonce, End: 10, DataBytes: 1000, Digest: 77, Votes: one.Replicas, Time: 3, Reason: metadata.SealSize,
+	}).Segment
+	if on := w.steps(seg.ID); len(on) != 1 {
+		t.Fatalf("one copy is wanted, and there are %v", on)
+	}
+	w.SetReplicationFactor(3)
+	all := w.steps(seg.ID)
+	if len(all) != 3 {
+		t.Fatalf("three copies are wanted, and there are %v", all)
+	}
+	w.SetReplicationFactor(2)
+	w.SetIntact(false, all[1:]...)
+	if on := w.steps(seg.ID); len(on) != 3 {
+		t.Fatalf("only one copy is whole, and there are %v left", on)
+	}
+	w.Do(func() { w.Brokers[all[0]].Unreachable = true })
+	w.SetIntact(true)
+	w.SetReplicationFactor(1)
+	for _, b := range all[1:] {
+		w.SetIntact(false, b)
+	}
+	if on := w.steps(seg.ID); len(on) != 3 {
+		t.Fatalf("the only whole copy is away, and there are %v left", on)
+	}
+	w.Do(func() { w.Brokers[all[0]].Unreachable = false })
+	w.SetIntact(true)
+	if on := w.steps(seg.ID); len(on) != 1 {
+		t.Fatalf("one copy is wanted, and there are %v", on)
+	}
+}
+
+// TestEvictedSegmentIsNotHealedBack: of a segment that was evicted no copy is made again, also where the policy wants more than ever. Who holds one lets go by
+// itself; it is taken off the record of a broker that is away only by who sees the object.
+func TestEvictedSegmentIsNotHealedBack(t *testing.T) {
+	inv.Covers(t, "INV-T2")
+	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
+	topic := w.AddTopic("t")
+	seg := w.AddSealed(topic, brokerA, brokerB, brokerC)
+	w.Evict(topic, seg)
+	w.SetIntact(false, brokerA, brokerB, brokerC)
+	w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDecommissioning })
+	if on := w.steps(seg.ID); len(on) != 3 {
+		t.Fatalf("copies of holders that are there went: %v are left", on)
+	}
+	w.ObjectErr = storage.ErrCorrupt
+	w.Absent[brokerC] = time.Hour
+	if cmd := w.step(w.service(), seg.ID); len(w.Segment(seg.ID).Replicas) != 3 {
+		t.Fatalf("nobody has seen the object, and it does %+v", cmd)
+	}
+	w.ObjectErr = nil
+	if on := w.steps(seg.ID); len(on) != 2 {
+		t.Fatalf("the copy of a broker that is gone is still on record: %v", on)
+	}
+	w.SetReplicationFactor(4)
+	if cmd := w.step(w.service(), seg.ID); cmd != nil {
+		t.Fatalf("it is healed back: %+v", cmd)
+	}
+}
+
+// TestCopyWithoutAPlaceToGoStays: with nobody to take another copy, the one of a broker that leaves is kept; a short absence is no reason at all.
+func TestCopyWithoutAPlaceToGoStays(t *testing.T) {
+	inv.Covers(t, "INV-R1", "INV-R5")
+	w := newWorld(t, brokerA, brokerB, brokerC)
+	c := w.service()
+	seg := w.AddSealed(w.AddTopic("t"), brokerA, brokerB, brokerC)
+	w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDecommissioning })
+	if cmd := w.step(c, seg.ID); cmd != nil {
+		t.Fatalf("it does %+v", cmd)
+	}
+	w = newWorld(t, brokerA, brokerB, brokerC, brokerD)
+	c = w.service()
+	seg = w.AddSealed(w.AddTopic("t"), brokerA, brokerB, brokerC)
+	w.Absent[brokerC] = goneFor - time.Second
+	if cmd := w.step(c, seg.ID); cmd != nil {
+		t.Fatalf("a broker was away for less than %v, and it does %+v", goneFor, cmd)
+	}
+}
+
+// TestTargetThatLeavesIsGivenUp: a copy that will never come is taken off the record, and made elsewhere.
+func TestTargetThatLeavesIsGivenUp(t *testing.T) {
+	w := newWorld(t, brokerA, brokerB, brokerC, brokerD, 0xe5)
+	c := w.service()
+	seg := w.AddSealed(w.AddTopic("t"), brokerA, brokerB, brokerC)
+	w.Absent[brokerC] = goneFor + time.Second
+	target := w.step(c, seg.ID).Broker
+	w.Absent[target] = goneFor + time.Second
+	if cmd := w.step(c, seg.ID); cmd.Change != metadata.ReplicaDrop || cmd.Broker != target {
+		t.Fatalf("%+v", cmd)
+	}
+	if cmd := w.step(c, seg.ID); cmd.Change != metadata.ReplicaIncoming || cmd.Broker == target {
+		t.Fatalf("%+v", cmd)
+	}
+}
+
+// TestOnlyARecordCondemnsACopy: what lies here goes if its record names other brokers. If no record speaks of it, it stays, whatever else is known.
+func TestOnlyARecordCondemnsACopy(t *testing.T) {
+	inv.Covers(t, "INV-R8")
+	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
+	c := w.service()
+	topic := w.AddTopic("t")
+	elsewhere := w.AddSealed(topic, brokerB, brokerC, brokerD)
+	here := w.AddSealed(topic, brokerA, brokerB, brokerC)
+	open := w.AddOpen(topic, 2, brokerB, brokerC, brokerD)
+	later, stranger := elsewhere.ID, elsewhere.ID
+	later.Seq = 9                // of a topic that is known, but ahead of what this broker has heard
+	stranger.Range.Topic[15] = 1 // of a topic that it has never heard of
+	w.Listed = []storage.SegmentID{elsewhere.ID, here.ID, open.ID, later, stranger}
+	w.LiveSegments = []storage.SegmentID{stranger, later, open.ID}
+	c.Upkeep.Heal(t.Context())
+	c.Upkeep.Finish(t.Context())
+	a := w.Brokers[brokerA]
+	if !slices.Equal(a.Dropped, []storage.SegmentID{elsewhere.ID}) || len(a.Sealed) > 0 || a.Fenced > 0 {
+		t.Errorf("dropped %v, sealed %v, fenced %d; want only %v dropped", a.Dropped, a.Sealed, a.Fenced, elsewhere.ID)
+	}
+	if len(w.Healed) > 0 {
+		t.Errorf("healed %v, all of which was there", w.Healed)
+	}
+	c.Upkeep.Damaged(here.ID)
+	c.Upkeep.Heal(t.Context())
+	if !slices.Equal(w.Healed, []storage.SegmentID{here.ID}) {
+		t.Errorf("healed %v; one copy was damaged", w.Healed)
+	}
+}
+
+// TestFailedHealIsTriedAgain: a rotten copy that nobody could heal is looked at again with the next round, and one of a segment that retention has deleted never is.
+func TestFailedHealIsTriedAgain(t *testing.T) {
+	inv.Covers(t, "INV-R14")
+	w := newWorld(t, brokerA, brokerB, brokerC)
+	c := w.service()
+	topic := w.AddTopic("t")
+	old, seg := w.AddSealed(topic, brokerA, brokerB, brokerC), w.AddSealed(topic, brokerA, brokerB, brokerC)
+	w.MustApply(&metadata.AdvanceStart{TopicName: "t", Topic: topic.UID, Range: old.ID.Range, Start: old.End.Next(), Time: 9})
+	w.Listed = []storage.SegmentID{seg.ID}
+	c.Upkeep.Damaged(seg.ID)
+	w.HealErr = errors.New("no copy is intact")
+	c.Upkeep.Heal(t.Context())
+	w.HealErr = nil
+	c.Upkeep.Heal(t.Context())
+	c.Upkeep.Heal(t.Context()) // finds nothing more to do
+	if !slices.Equal(w.Healed, []storage.SegmentID{seg.ID}) {
+		t.Errorf("healed %v, want %v once", w.Healed, seg.ID)
+	}
+}
+
+// TestCopyOnItsWayIsNotRemoved: what is recorded as coming here is not what a record gives to others.
+func TestCopyOnItsWayIsNotRemoved(t *testing.T) {
+	inv.Covers(t, "INV-R14")
+	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
+	c := w.service()
+	seg := w.AddSealed(w.AddTopic("t"), brokerB, brokerC, brokerD)
+	w.UpdateBroker(brokerD, func(b *root.Broker) { b.State = root.BrokerDecommissioning })
+	w.step(c, seg.ID) // to A
+	w.Listed = []storage.SegmentID{seg.ID}
+	w.HealErr = errors.New("interrupted")
+	c.Upkeep.Heal(t.Context())
+	if len(w.Brokers[brokerA].Dropped) > 0 {
+		t.Error("it was removed")
+	}
+}
+
+// TestCopyThatIsHereIsConfirmed: a copy that was to come and lies here already (its confirmation was lost, or an earlier one was never removed) is proved and recorded, not
+// taken for done.
+func TestCopyThatIsHereIsConfirmed(t *testing.T) {
+	inv.Covers(t, "INV-R14")
+	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
+	c := w.service()
+	seg := w.AddSealed(w.AddTopic("t"), brokerB, brokerC, brokerD)
+	w.UpdateBroker(brokerD, func(b *root.Broker) { b.State = root.BrokerDecommissioning })
+	w.step(c, seg.ID) // to A
+	w.Listed = []storage.SegmentID{seg.ID}
+	c.Upkeep.Heal(t.Context())
+	if s := w.Segment(seg.ID); !slices.Contains(s.Replicas, brokerA) || len(w.Healed) != 1 {
+		t.Errorf("replicas %v, proved %v", s.Replicas, w.Healed)
+	}
+}
+
+// TestOldRecordCondemnsNothing: a broker that has applied less than it once acted on (it restarted, and the metadata's leader is far) deletes no copy by what it
+// sees: only the record as it is now condemns.
+func TestOldRecordCondemnsNothing(t *testing.T) {
+	inv.Covers(t, "INV-R1", "INV-R5")
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
+		w.Self = brokerD
+		c := w.service()
+		topic := w.AddTopic("t")
+		seg := w.AddSealed(topic, brokerA, brokerB, brokerC)
+		old := w.View()
+		step := func(version uint64, change metadata.ReplicaChange, b storage.BrokerID) {
+			w.MustApply(&metadata.UpdateReplicas{TopicName: "t", Topic: topic.UID, Segment: seg.ID, ExpectVersion: version, Change: change, Broker: b, Boot: 1})
+		}
+		step(0, metadata.ReplicaIncoming, brokerD)
+		step(1, metadata.ReplicaConfirm, brokerD)
+		w.Listed = []storage.SegmentID{seg.ID}
+		dropped := func() int {
+			w.Mu.Lock()
+			defer w.Mu.Unlock()
+			return len(w.Brokers[brokerD].Dropped)
+		}
+		w.Do(func() { w.StaleView = old })
+		c.Upkeep.Heal(t.Context())
+		w.Do(func() { w.ReadErr = storage.ErrUnavailable })
+		c.Upkeep.Heal(t.Context())
+		if dropped() != 0 {
+			t.Fatal("a copy that counts was deleted by an old record")
+		}
+		step(2, metadata.ReplicaDrop, brokerD)
+		w.Do(func() { w.StaleView = nil })
+		c.Upkeep.Heal(t.Context())
+		if dropped() != 0 {
+			t.Fatal("a copy was deleted although the record could not be read")
+		}
+		w.Do(func() { w.ReadErr = nil })
+		c.Upkeep.Heal(t.Context())
+		if dropped() != 1 {
+			t.Error("a copy that is recorded elsewhere stays")
+		}
+	})
+}
+
+// TestShortageIsTold: what has too few copies is counted, with its bytes, and what of it is being made; a copy on a broker that is away is none.
+func TestShortageIsTold(t *testing.T) {
+	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
+	c := w.service()
+	topic := w.AddTopic("t")
+	first := w.AddSealed(topic, brokerA, brokerB, brokerC)
+	second := w.AddSealed(topic, brokerA, brokerB)
+	w.AddOpen(topic, 2, brokerB, brokerD)
+	if s, want := c.Shortage(false), (Shortage{Segments: 1, Missing: 1000, Open: 1}); s != want {
+		t.Errorf("%+v, want %+v", s, want)
+	}
+	w.step(c, second.ID)
+	w.Do(func() { w.Absent[brokerC], w.Absent[brokerA] = time.Second, time.Second })
+	if s, want := c.Shortage(true), (Shortage{Segments: 2, Missing: 4000, Coming: 1, ComingBytes: 1000, Open: 1}); s != want {
+		t.Errorf("%+v, want %+v", s, want)
+	}
+	w.Do(func() { clear(w.Absent) })
+	w.steps(first.ID)
+	w.steps(second.ID)
+	if s, want := c.Shortage(false), (Shortage{Open: 1}); s != want {
+		t.Errorf("%+v, want %+v", s, want)
+	}
+}
+
+func TestThinSegmentIsRepairedBeforeTheBacklog(t *testing.T) {
+	inv.Covers(t, "INV-R17")
+	w := newWorld(t, brokerA, brokerB, brokerC)
+	topic := w.AddTopic("t")
+	seg := *w.AddSealed(topic, brokerA, brokerB)
+	c := w.service()
+	for _, seg.Thin = range []bool{false, true} {
+		if cmd := c.copyStep(topic, &seg, w.Candidates(), incomingMost); (cmd != nil) != seg.Thin {
+			t.Errorf("thin %v: %+v", seg.Thin, cmd)
+		}
+	}
+}

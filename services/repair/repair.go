@@ -1,0 +1,145 @@
+// Package repair keeps sealed segments fully replicated and intact.
+//
+//   - On the broker that coordinates a topic, plan.go decides which brokers gain or lose a replica and writes that to the metadata. A replica is dropped only after enough others have been verified.
+//   - On every broker, package upkeep brings the local disk in line with the metadata and scrubs it. It uses package heal to rebuild a replica.
+//   - If data is lost everywhere, loss.go determines the extent and resolve.go lets an operator accept the loss.
+//
+// Run owns all goroutines. Every step is idempotent and derived from the metadata, so no state has to survive a crash.
+package repair
+
+import (
+	"context"
+	"fmt"
+	"iter"
+	"log/slog"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/placement"
+	"github.com/malachilog/malachi/services/repair/heal"
+	"github.com/malachilog/malachi/services/repair/upkeep"
+	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/replication"
+)
+
+// Config identifies the broker.
+type Config struct {
+	Self storage.BrokerID
+	Boot storage.Boot
+}
+
+// ControlPlane reads the metadata and changes the replica sets of sealed segments.
+type ControlPlane interface {
+	upkeep.ControlPlane
+	Vnodes() []uint32
+	CoordinatorOf(storage.TopicUID) (storage.BrokerID, bool)
+	CachedTopics(vnode uint32) []*metadata.Topic
+	CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error)
+	CachedPolicyOf(*metadata.Topic) (p root.Policy, resolved bool)
+	CachedState() *root.State
+	ReadState(context.Context) (*root.State, error)
+	NewNonce() (metadata.Nonce, error)
+	ResolveSegment(context.Context, metadata.ResolveSegment) (*metadata.Segment, error)
+}
+
+// Coordinator manages open segments. See coordinator.Coordinator for the contracts.
+type Coordinator interface {
+	AskPass(storage.SegmentID, replication.Reason)
+	SealWithout(ctx context.Context, id storage.SegmentID, lost []storage.BrokerID) error
+	NextPolicy(*metadata.Range) (root.Policy, error)
+	StorageFailedFor(storage.BrokerID) time.Duration
+}
+
+// Replicas calls the replica service of one broker.
+type Replicas interface {
+	upkeep.Replicas
+	Ask(context.Context, storage.SegmentID) (serving bool, err error)
+	Prefix(ctx context.Context, id storage.SegmentID, limit storage.End) (wire.Prefix, error)
+}
+
+// Copies verifies and rebuilds replicas of sealed segments.
+type Copies interface {
+	upkeep.Copies
+	// Assemble reports what can be recovered by combining all replicas of a segment and its object.
+	Assemble(context.Context, *metadata.Segment) (heal.Assembled, error)
+}
+
+// Deps are the collaborators of a Service.
+type Deps struct {
+	ControlPlane ControlPlane
+	Coordinator  Coordinator
+	// Replicas returns a client for a broker, or nil if its address is unknown.
+	Replicas func(storage.BrokerID) Replicas
+	// Brokers returns the registered brokers with their current health.
+	Brokers func() []placement.Broker
+	// Absent returns how long a broker has been offline, or 0.
+	Absent func(storage.BrokerID) time.Duration
+	// CheckObject returns nil if the object of a segment is intact in the bucket and local copies may be evicted.
+	CheckObject func(context.Context, *metadata.Segment) error
+	Peers       *rpc.Peers
+	Copies      Copies
+	Local       upkeep.Local
+	Store       upkeep.Store
+	Logger      *slog.Logger
+}
+
+// Service repairs sealed segments. It is safe for concurrent use.
+type Service struct {
+	// Upkeep maintains this broker's own replicas. Run runs it.
+	Upkeep *upkeep.Upkeep
+
+	cfg  Config
+	deps Deps
+	log  *slog.Logger
+}
+
+// New returns the service. It does no I/O.
+func New(cfg Config, deps Deps) *Service {
+	s := &Service{cfg: cfg, deps: deps, log: deps.Logger}
+	s.Upkeep = upkeep.New(upkeep.Deps{
+		Self: cfg.Self, Boot: cfg.Boot, ControlPlane: deps.ControlPlane, Topics: s.topics(false), Own: deps.Replicas(cfg.Self),
+		Local: deps.Local, Copies: deps.Copies, Store: deps.Store, AskPass: deps.Coordinator.AskPass, Logger: deps.Logger,
+	})
+	return s
+}
+
+// Run repairs segments until ctx is done.
+func (s *Service) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return s.Upkeep.Run(ctx) })
+	g.Go(func() error { s.copiesLoop(ctx); return nil })
+	g.Go(func() error { s.dropLoop(ctx); return nil })
+	return g.Wait()
+}
+
+// way is the path to a broker's replicas. storage.ErrUnavailable: there is none now.
+func (s *Service) way(b storage.BrokerID) (Replicas, error) {
+	w := s.deps.Replicas(b)
+	if w == nil {
+		return nil, fmt.Errorf("broker %s is not there: %w", b, storage.ErrUnavailable)
+	}
+	return w, nil
+}
+
+func (s *Service) leads(uid storage.TopicUID) bool {
+	b, ok := s.deps.ControlPlane.CoordinatorOf(uid)
+	return ok && b == s.cfg.Self
+}
+
+// topics are the topics that this broker knows of, or only those that it leads.
+func (s *Service) topics(led bool) iter.Seq[*metadata.Topic] {
+	return func(yield func(*metadata.Topic) bool) {
+		for _, v := range s.deps.ControlPlane.Vnodes() {
+			for _, t := range s.deps.ControlPlane.CachedTopics(v) {
+				if (!led || s.leads(t.UID)) && !yield(t) {
+					return
+				}
+			}
+		}
+	}
+}
