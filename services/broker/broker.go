@@ -16,18 +16,21 @@ import (
 	"sync"
 	"sync/atomic"
 	"syscall"
-	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/services/admin"
+	"github.com/malachilog/malachi/services/bootstrap"
+	"github.com/malachilog/malachi/services/bootstrap/discovery"
+	"github.com/malachilog/malachi/services/clock"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/coordinator"
+	"github.com/malachilog/malachi/services/decommission"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/fetch/groups"
-	"github.com/malachilog/malachi/services/founding"
 	"github.com/malachilog/malachi/services/membership"
+	"github.com/malachilog/malachi/services/ops"
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/repair"
 	"github.com/malachilog/malachi/services/repair/heal"
@@ -55,27 +58,29 @@ type Broker struct {
 	// start is drawn for this start of the process: what tells a folder from its copy.
 	start metadata.Nonce
 
-	fs        *vfs.OS
-	dir       *datadir.Dir
-	store     *rangelog.Store
-	cp        *controlplane.ControlPlane
-	replicas  *replica.Service
-	copies    *heal.Copies
-	router    *router.Router
-	coord     *coordinator.Coordinator
-	repair    *repair.Service
-	tier      *tier.Service
-	founding  *founding.Service
-	met       founding.Outcome // how this start came to its cluster
-	members   *membership.Membership
-	presence  *membership.Presence // who is there, for whatever decides by it
-	meta      membership.Meta      // what this broker tells of itself
-	health    *monitor
-	services  rpc.Services
-	groups    *groups.Service
-	telemetry *telemetry.Telemetry
-	net       network
-	front     front
+	fs           *vfs.OS
+	dir          *datadir.Dir
+	store        *rangelog.Store
+	cp           *controlplane.ControlPlane
+	replicas     *replica.Service
+	copies       *heal.Copies
+	router       *router.Router
+	coord        *coordinator.Coordinator
+	repair       *repair.Service
+	decommission *decommission.Service
+	ops          *ops.Server
+	tier         *tier.Service
+	node         *bootstrap.Node
+	met          discovery.Outcome // how this start came to its cluster
+	members      *membership.Membership
+	presence     *membership.Presence // who is there, for whatever decides by it
+	meta         membership.Meta      // what this broker tells of itself
+	health       *monitor
+	services     rpc.Services
+	groups       *groups.Service
+	telemetry    *telemetry.Telemetry
+	net          network
+	front        front
 
 	// What must run before Run does: the port for other brokers, and the gossip.
 	background     *errgroup.Group
@@ -83,8 +88,7 @@ type Broker struct {
 	stopBackground context.CancelFunc
 
 	closing chan struct{} // closed when the drain begins
-	clockMu sync.Mutex
-	clock   clock
+	clock   *clock.Guard
 
 	again     chan struct{} // closed by startAgain
 	againOnce sync.Once
@@ -131,20 +135,22 @@ func open(ctx context.Context, cfg Config, log *slog.Logger) (_ *Broker, err err
 	if b.telemetry, err = telemetry.New(telemetry.Config{Version: b.cfg.Version, Instance: b.net.advertised(b.OpsAddr()), Log: lines}, b.log); err != nil {
 		return nil, err
 	}
+	b.ops = ops.New(ops.Config{Profiling: b.cfg.Profiling}, ops.Deps{Metrics: b.telemetry.Handler(), Starting: b.starting, Logger: b.log})
 	b.openFront()
-	if err := b.telemetry.ObserveReady(func() bool { return b.serves() == nil }); err != nil {
+	if err := b.telemetry.ObserveReady(func() bool { return b.ops.ReadyForReads() == nil }); err != nil {
 		return nil, err
 	}
 	b.at("the data folder is being recovered")
 	if err := b.openFolder(); err != nil {
 		return nil, fmt.Errorf("data folder %s: %w", b.cfg.Data, b.noRoom(err))
 	}
-	for _, step := range []func(context.Context) error{b.meet, b.openControlPlane, b.compose} {
+	for _, step := range []func(context.Context) error{b.bootstrapOrJoin, b.openControlPlane, b.compose} {
 		if err := step(ctx); err != nil {
 			return nil, b.noRoom(err)
 		}
 	}
 	b.net.registered(b)
+	b.attachOps()
 	b.serveAPI()
 	return b, nil
 }
@@ -172,7 +178,7 @@ func (b *Broker) openFolder() (err error) {
 		return err
 	}
 	m := b.dir.Marker()
-	b.clock = clock{start: time.Now(), last: m.Time}
+	b.clock = b.newClockGuard()
 	if b.self, err = storage.ParseBrokerID(m.Broker); err != nil {
 		return err
 	}
@@ -262,16 +268,20 @@ func (b *Broker) compose(context.Context) error {
 		Self: b.self, Topics: b.cp, Replicas: b.router, API: b.apiOf, Servers: b.servers, Blocked: b.coord.Blocked, Closing: b.closing, Observe: b.telemetry.Fetched, Trace: traceRead,
 	})
 	b.groups = groups.New(groups.Deps{Records: b.cp, Fetch: pages, Logger: b.log})
+	b.decommission = decommission.New(decommission.Deps{
+		Self: b.self, ControlPlane: b.cp, Brokers: b.brokers, Forget: b.members.Forget, Logger: b.log,
+	})
+	view := b.newClusterView()
 	b.services = rpc.Services{
 		Produce: produce.New(produce.Deps{Self: b.self, Topics: b.cp, Heads: b.coord, Router: b.router, API: b.apiOf, Servers: b.servers, Observe: b.telemetry.Produced, Trace: traceWrite}),
 		Fetch:   pages,
 		Group:   b.groups,
 		Admin: admin.New(admin.Deps{
-			ControlPlane: b.cp, Cluster: b.cp, Peers: local{b}, Local: local{b}, Tier: b.tier, Restore: b.tier.Restore, Sweep: b.tier.Sweep.Buckets, Plan: b.plan, Version: b.cfg.Version,
+			ControlPlane: b.cp, Cluster: b.cp, Peers: view, Local: view, Tier: b.tier, Restore: b.tier.Restore, Sweep: b.tier.Sweep.Buckets, Plan: b.plan, Version: b.cfg.Version,
 			Buckets: b.cfg.buckets(),
 		}),
 	}
-	b.services = b.gateServices(b.services)
+	b.services = b.health.Gate(b.services, b.checkQuorum)
 	return b.telemetry.Observe(telemetry.Gauges{
 		Journal: b.store.Stats, StorageFailed: func() bool { return b.store.Failed() != nil }, DiskFull: b.anyFull,
 		Disk: b.disk, DiskReserve: b.store.CheckSpace, Serving: func() int { return len(b.replicas.Serving()) }, Topics: func() int { return coordinated(b.cp.Status().Vnodes) },
@@ -342,109 +352,6 @@ func (b *Broker) way(id storage.BrokerID) replicaClient {
 		return nil
 	}
 	return r
-}
-
-// coordinated counts the topics of the groups that this broker leads.
-func coordinated(groups []controlplane.VnodeStatus) (n int) {
-	for _, v := range groups {
-		if v.Leader {
-			n += v.Topics
-		}
-	}
-	return n
-}
-
-func (b *Broker) topicName(id storage.TopicUID) (string, bool) {
-	t, ok := b.cp.CachedTopicByUID(id)
-	if !ok {
-		return "", false
-	}
-	return t.Name, true
-}
-
-func (b *Broker) groupLags() []telemetry.GroupLag {
-	all := b.groups.Lags()
-	out := make([]telemetry.GroupLag, len(all))
-	for i, l := range all {
-		out[i] = telemetry.GroupLag(l)
-	}
-	return out
-}
-
-func (b *Broker) disk() (free, total uint64) {
-	free, total, err := b.fs.Space(".")
-	if err != nil {
-		b.log.Warn("cannot tell the free space", "error", err)
-	}
-	return free, total
-}
-
-// anyFull reports whether one of this broker's disks was full when it was last looked at: that of the data folder, or that of the Raft log.
-func (b *Broker) anyFull() bool { return b.raftFull.Load() || b.store.DiskFull() }
-
-// diskFull looks now: who asks has just met it, perhaps.
-func (b *Broker) diskFull() bool {
-	b.store.CheckSpace()
-	return b.store.DiskFull()
-}
-
-// local answers for this broker what the admin service asks.
-type local struct{ b *Broker }
-
-// committedPatience bounds how long somebody who looks at ranges waits for primaries, and committedAtOnce how many are asked at a time.
-const (
-	committedPatience = time.Second
-	committedAtOnce   = 32
-)
-
-// Committed asks the primaries of open segments.
-func (l local) Committed(ctx context.Context, open []*metadata.Segment) map[storage.SegmentID]storage.End {
-	ctx, cancel := context.WithTimeout(ctx, committedPatience)
-	defer cancel()
-	out, mu := make(map[storage.SegmentID]storage.End, len(open)), sync.Mutex{}
-	var group errgroup.Group
-	group.SetLimit(committedAtOnce)
-	for _, seg := range open {
-		group.Go(func() error {
-			if end, err := l.b.router.Committed(ctx, seg); err == nil {
-				mu.Lock()
-				defer mu.Unlock()
-				out[seg.ID] = end
-			}
-			return nil
-		})
-	}
-	_ = group.Wait()
-	return out
-}
-
-func (l local) Blocked(id storage.RangeID) string { return l.b.coord.Blocked(id) }
-
-// States of a broker, as other brokers and people are told.
-const (
-	stateServing  = "serving"
-	stateFailed   = "storage_failed"
-	stateFull     = "disk_full"
-	stateHung     = "disk_hung"
-	stateDegraded = "degraded"
-)
-
-func (l local) State() admin.State {
-	monitored := l.b.front.opened.Load()
-	if monitored && l.b.health.DiskHung() { // before anything touches the disk
-		return admin.State{Name: stateHung}
-	}
-	s := admin.State{Name: stateServing}
-	s.DiskFree, s.DiskTotal = l.b.disk()
-	switch {
-	case l.b.store.Failed() != nil:
-		s.Name = stateFailed
-	case l.b.diskFull(), l.b.raftFull.Load():
-		s.Name = stateFull
-	case monitored && l.b.health.Reason(l.b.self) != "":
-		s.Name = stateDegraded
-	}
-	return s
 }
 
 // ID is this broker's id.

@@ -69,7 +69,7 @@ func (b *Broker) openFront() {
 	f.api.Protocols.SetHTTP2(true)
 	f.api.Protocols.SetUnencryptedHTTP2(true) // gRPC without TLS
 	f.ops = &http.Server{
-		Handler:     b.cfg.hosts(b.cfg.Ops).Only(b.opsHandler()),
+		Handler:     b.cfg.hosts(b.cfg.Ops).Only(b.ops.Handler()),
 		ReadTimeout: 10 * time.Second,
 		IdleTimeout: 2 * time.Minute,
 		ConnState:   b.net.opsIdle.track,

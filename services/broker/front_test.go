@@ -7,8 +7,6 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"net/http/httptest"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -16,21 +14,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane"
-	"github.com/malachilog/malachi/storage"
 )
-
-// TestSilenceIsNotNo: a metadata group counts as asked for its blocked ranges only if it has a quorum and its leader has answered.
-func TestSilenceIsNotNo(t *testing.T) {
-	vnodes := []uint32{0, 1, 2, 3, 4, 5}
-	led := map[uint32]bool{0: true, 1: true, 2: true, 3: true, 5: true}
-	before := map[uint32]storage.BrokerID{0: 1, 1: 2, 2: 1, 4: 1, 5: 3}
-	after := map[uint32]storage.BrokerID{0: 1, 1: 2, 2: 2, 3: 1, 4: 1, 5: 3}
-	answered := map[storage.BrokerID]bool{1: true, 2: true}
-	// 2 has changed hands, 3 had no leader, 4 has no quorum, and the leader of 5 is silent.
-	if got := silent(vnodes, led, before, after, answered); !slices.Equal(got, []int32{2, 3, 4, 5}) {
-		t.Errorf("unanswered: %v", got)
-	}
-}
 
 // get is what an operations port answers, as soon as it listens.
 func get(t *testing.T, url string) (int, string) {
@@ -117,25 +101,5 @@ func TestGaugesOfThisBroker(t *testing.T) {
 	b.raftFull.Store(true)
 	if !b.anyFull() {
 		t.Error("no room for the Raft log, and no disk is full")
-	}
-}
-
-// TestProfilesAreForThisMachine: they show what is in memory, so others get them only where the configuration says so.
-func TestProfilesAreForThisMachine(t *testing.T) {
-	for _, c := range []struct {
-		from string
-		all  bool
-		want int
-	}{
-		{"127.0.0.1:1", false, http.StatusOK}, {"[::1]:1", false, http.StatusOK}, {"192.0.2.1:1", false, http.StatusForbidden}, {"192.0.2.1:1", true, http.StatusOK},
-	} {
-		b := &Broker{cfg: Config{Profiling: c.all}}
-		r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/debug/pprof/cmdline", nil)
-		r.RemoteAddr = c.from
-		w := httptest.NewRecorder()
-		b.ownMachine(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})).ServeHTTP(w, r)
-		if w.Code != c.want {
-			t.Errorf("%+v: %d", c, w.Code)
-		}
 	}
 }

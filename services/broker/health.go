@@ -3,6 +3,7 @@ package broker
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net"
 	"path/filepath"
 	"slices"
@@ -123,4 +124,22 @@ func (m *monitor) Probe(context.Context, *intrav1.ProbeRequest) (*intrav1.ProbeR
 		res.Unreachable = append(res.Unreachable, uint64(peer))
 	}
 	return res, nil
+}
+
+// checkQuorum fails if this broker is in a minority that is too small to commit
+// a record of the topic. It is not degraded then: the others might be down.
+func (b *Broker) checkQuorum(topic string) error {
+	if !b.presence.Blind() {
+		return nil
+	}
+	t, ok := b.cp.CachedTopic(topic)
+	if !ok {
+		return nil
+	}
+	live := 1 + len(b.listLivePeers())
+	if policy, resolved := b.cp.CachedPolicyOf(t); resolved && live < policy.Quorum() {
+		return fmt.Errorf("a write needs %d brokers, and this one sees only %d: %w",
+			policy.Quorum(), live, storage.ErrUnavailable)
+	}
+	return nil
 }

@@ -2,7 +2,6 @@ package broker
 
 import (
 	"context"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"log"
@@ -10,14 +9,14 @@ import (
 	"net"
 	"time"
 
-	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/services/bootstrap"
+	"github.com/malachilog/malachi/services/bootstrap/discovery"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/voters"
-	"github.com/malachilog/malachi/services/founding"
 	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/placement"
+	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
@@ -25,15 +24,6 @@ import (
 
 // maxSkew is how far a broker's clock may be from this one's before it takes nothing new.
 const maxSkew = time.Minute
-
-func clusterID(text string) (id storage.ClusterID, err error) {
-	raw, err := hex.DecodeString(text)
-	if err != nil || len(raw) != len(id) {
-		return id, fmt.Errorf("cluster id %.40q: %w", text, storage.ErrFolderRefused)
-	}
-	copy(id[:], raw)
-	return id, nil
-}
 
 // quietLog sends what the HTTP server says of single connections to the debug level.
 func quietLog(l *slog.Logger) *log.Logger { return slog.NewLogLogger(l.Handler(), slog.LevelDebug) }
@@ -64,8 +54,47 @@ func (b *Broker) chooseVoters(group uint64, candidates []voters.Candidate, n int
 	return set
 }
 
+// bootstrapOrJoin opens the inter-broker port, waits until this broker belongs to a cluster, and starts gossip.
+func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
+	if err := b.cfg.checkRaftDir(bootstrap.IsMember(b.dir)); err != nil {
+		return err
+	}
+	n := &b.net
+	cfg := bootstrap.Config{Boot: b.boot, Bucket: b.cfg.Bucket, Config: discovery.Config{
+		Self: b.self, Start: b.start, Level: storage.CurrentLevel, Attributes: b.cfg.Attributes,
+		RPC: n.advertised(n.rpc.Addr().String()), API: n.advertised(n.api.Addr().String()),
+		Raft: n.advertised(n.raft), Gossip: n.advertised(n.gossip),
+		Alone: b.cfg.Bootstrap, Expect: b.cfg.BootstrapExpect, List: b.cfg.Founders, Seeds: b.cfg.Join,
+	}}
+	if n.mutual() {
+		cfg.MutualTLS = &b.cfg.TLS
+		n.peers = rpc.NewPeers(b.rpcAddress, n.source.Transport())
+	} else {
+		n.peers = rpc.NewPeers(b.rpcAddress, nil)
+	}
+	b.node, err = bootstrap.New(cfg, bootstrap.Deps{
+		Dir: b.dir, Peers: n.peers, Logger: b.log, Addresses: b.addresses,
+		KnownPeers: func() []string { return b.members.RPCAddresses() },
+		State: func() (string, uint64, uint64) {
+			s := b.storageState()
+			return s.Name, s.DiskFree, s.DiskTotal
+		},
+	})
+	if err != nil {
+		return err
+	}
+	b.background.Go(n.servePeers(b))
+	b.front.commanded.Store(b.node.AwaitsInit())
+	defer b.front.commanded.Store(false)
+	b.atWhat(b.node.DescribeProgress)
+	if b.met, err = b.node.BootstrapOrJoin(ctx); err != nil {
+		return err
+	}
+	return b.openMembership(ctx, b.met)
+}
+
 // openMembership begins to gossip. The others' addresses come from it.
-func (b *Broker) openMembership(ctx context.Context, met founding.Outcome) (err error) {
+func (b *Broker) openMembership(ctx context.Context, met discovery.Outcome) (err error) {
 	n := &b.net
 	cfg := membership.Config{
 		Bind: n.gossip, Cluster: met.Cluster, Self: b.self, Boot: b.boot, PeersFile: "PEERS",
@@ -106,7 +135,7 @@ func (b *Broker) gossip(ctx context.Context, cfg membership.Config) (*membership
 	again := time.NewTicker(nameEvery)
 	defer again.Stop()
 	for told := false; ; told = true {
-		m, err := membership.Open(ctx, cfg, b.meta, membership.Deps{Logger: b.log, FS: b.fs, Discover: b.founding.GossipAddresses})
+		m, err := membership.Open(ctx, cfg, b.meta, membership.Deps{Logger: b.log, FS: b.fs, Discover: b.node.Discovery.GossipAddresses})
 		if _, unknown := errors.AsType[*net.DNSError](err); !unknown {
 			return m, err
 		}
@@ -125,7 +154,7 @@ func (b *Broker) gossip(ctx context.Context, cfg membership.Config) (*membership
 // openControlPlane joins the metadata groups, and has this boot registered.
 func (b *Broker) openControlPlane(ctx context.Context) error {
 	m := b.dir.Marker()
-	cluster, err := clusterID(m.Cluster)
+	cluster, err := bootstrap.ParseClusterID(m.Cluster)
 	if err != nil {
 		return err
 	}
@@ -138,7 +167,7 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 	}
 	deps := controlplane.Deps{
 		Logger: b.log, Addresses: b.members, Absent: b.absent, Attributes: b.cfg.Attributes,
-		Alive: func(id storage.BrokerID) bool { return b.absent(id) == 0 }, Probe: b.askReplica, Ask: b.askNumbers,
+		Alive: func(id storage.BrokerID) bool { return b.absent(id) == 0 }, Probe: b.node.ProbeRaftReplica, Ask: b.node.FetchReplicaNumbers,
 		ChooseVoters: b.chooseVoters, Raised: b.noteLevel, Impaired: b.health.Impaired,
 		FenceTopic: func(ctx context.Context, t *metadata.Topic) error { return b.coord.FenceTopic(ctx, t) },
 	}
@@ -146,7 +175,7 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 		deps.TLS = b.net.source
 	}
 	b.atWhat(b.joiningGroups)
-	generation, err := b.askMembers(ctx)
+	generation, err := b.node.VerifyStart(ctx)
 	if err != nil {
 		return err
 	}
@@ -163,7 +192,7 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 	}
 	b.background.Go(func() error { return b.presence.Run(b.backgroundCtx) })
 	b.background.Go(b.tellState)
-	b.founding.Admits(admitter{b})
+	b.node.StartAdmitting(b.cp)
 	if err := b.cp.Register(ctx, b.boot, m.Proof, addresses); err != nil {
 		return err
 	}
@@ -202,43 +231,29 @@ func (b *Broker) foundingPolicy(ctx context.Context) error {
 	return err
 }
 
-// onlyOne refuses a broker whose id answers at the address that is registered for it, if that is another one: its folder is a copy of one that is in use.
-func (b *Broker) onlyOne(ctx context.Context, n founding.Newcomer) error {
-	known, _ := b.cp.CachedState().Broker(n.Broker)
-	at := known.Addresses["rpc"]
-	if at == "" || at == n.RPC {
-		return nil
-	}
-	res, err := intrav1connect.NewClusterServiceClient(b.net.peers.At(at)).Hello(ctx, &intrav1.HelloRequest{Broker: uint64(b.self)})
-	if err == nil && storage.BrokerID(res.GetBroker()) == n.Broker {
-		return fmt.Errorf("clone_or_rollback: broker %s runs at %s: the folder at %s is a copy: %w", n.Broker, at, n.RPC, storage.ErrFolderRefused)
-	}
-	return nil
+// noteLevel names the cluster's level in the folder: an older build refuses it before it changes anything.
+func (b *Broker) noteLevel(l storage.Level) error {
+	_, err := b.dir.Update(func(m *datadir.Marker) { m.Level = max(m.Level, l) })
+	return err
 }
 
-// admitter takes new brokers into the cluster.
-type admitter struct{ b *Broker }
+// addresses are those under which others reach this broker, as root records them.
+func (b *Broker) addresses() map[string]string {
+	n := &b.net
+	return map[string]string{
+		"api": n.advertised(n.api.Addr().String()), "ops": n.advertised(n.ops.Addr().String()), "rpc": n.advertised(n.rpc.Addr().String()),
+		"raft": n.advertised(n.raft), "gossip": b.members.Gossip(),
+	}
+}
 
-// Admit implements founding.Admitter.
-func (a admitter) Admit(ctx context.Context, n founding.Newcomer) (founding.Admission, error) {
-	if err := a.b.onlyOne(ctx, n); err != nil {
-		return founding.Admission{}, err
+// Cluster names the cluster of this broker, and through whom it has come there if it has joined with this start.
+func (b *Broker) Cluster() string {
+	switch id := b.met.Cluster.String(); {
+	case b.met.At != "":
+		return id + ", which it has joined at " + b.met.At
+	case b.met.Founded:
+		return id + ", which it has founded"
+	default:
+		return id
 	}
-	addresses := map[string]string{"rpc": n.RPC, "raft": n.Raft, "api": n.API, "gossip": n.Gossip}
-	if n.Start.Ops != "" {
-		addresses["ops"] = n.Start.Ops
-	}
-	admitted, err := a.b.cp.Admit(ctx, controlplane.AdmitRequest{Broker: n.Broker, Addresses: addresses, Attributes: n.Attributes, Level: n.Level,
-		Boot: n.Start.Boot, JournalGroup: n.Start.JournalGroup, Start: n.Start.Nonce})
-	if err != nil {
-		return founding.Admission{}, err
-	}
-	out := founding.Admission{Generation: admitted.Generation}
-	for _, r := range a.b.cp.CachedState().Brokers {
-		if r.ID == n.Broker {
-			out.Boot, out.JournalGroup = r.Boot, r.JournalGroup
-		}
-		out.Known = append(out.Known, founding.Known{Broker: r.ID, RPC: r.Addresses["rpc"], Raft: r.Addresses["raft"], Gossip: r.Addresses["gossip"]})
-	}
-	return out, nil
 }

@@ -13,6 +13,7 @@ import (
 	"connectrpc.com/connect/v2"
 
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/coordinator"
 	"github.com/malachilog/malachi/services/repair"
 	"github.com/malachilog/malachi/services/replica"
@@ -154,7 +155,7 @@ func (n *network) scheme() string {
 
 // servePeers begins to answer other brokers: who this is, and nothing else until it is registered.
 func (n *network) servePeers(b *Broker) func() error {
-	n.answer(rpc.PeerHandler(b.log, b.self, func(s *connect.Server) { intrav1connect.RegisterClusterServiceHandler(s, b.founding) }))
+	n.answer(rpc.PeerHandler(b.log, b.self, func(s *connect.Server) { intrav1connect.RegisterClusterServiceHandler(s, b.node.Discovery) }))
 	n.peerServer = &http.Server{
 		Handler:           http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { (*n.peerHandler.Load()).ServeHTTP(w, r) }),
 		ReadHeaderTimeout: 10 * time.Second, IdleTimeout: 5 * time.Minute, ErrorLog: quietLog(b.log),
@@ -173,8 +174,8 @@ func (n *network) answer(h http.Handler) { n.peerHandler.Store(&h) }
 // registered lets the other brokers reach replicas and coordinator: not before root has accepted this boot.
 func (n *network) registered(b *Broker) {
 	n.answer(rpc.PeerHandler(b.log, b.self, func(s *connect.Server) {
-		intrav1connect.RegisterClusterServiceHandler(s, b.founding)
-		intrav1connect.RegisterGroupServiceHandler(s, groupServer{b})
+		intrav1connect.RegisterClusterServiceHandler(s, b.node.Discovery)
+		intrav1connect.RegisterGroupServiceHandler(s, bootstrap.RaftGroupServer{Self: b.self, Replicas: b.cp})
 		intrav1connect.RegisterReplicaServiceHandler(s, replica.NewServer(b.replicas, b.tier.Audit.SeeObject))
 		intrav1connect.RegisterHealthServiceHandler(s, b.health)
 		intrav1connect.RegisterCoordinatorServiceHandler(s, coordinatorServer{coordinator.NewServer(b.coord), repair.ResolveHandler{Service: b.repair}})

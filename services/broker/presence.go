@@ -1,17 +1,11 @@
 package broker
 
 import (
-	"bytes"
-	"context"
-	"fmt"
 	"time"
 
-	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/placement"
-	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -19,7 +13,7 @@ import (
 func (b *Broker) watchOthers() *membership.Presence {
 	var read *root.State // whose addresses are in the address book
 	return membership.NewPresence(membership.PresenceDeps{
-		Self: b.self, Logger: b.log, Missed: b.members.Absent, Ask: b.probe,
+		Self: b.self, Logger: b.log, Missed: b.members.Absent, Ask: b.node.ProbeBroker,
 		Registered: func() (out []storage.BrokerID) {
 			st := b.cp.CachedState()
 			for _, r := range st.Brokers {
@@ -37,23 +31,6 @@ func (b *Broker) watchOthers() *membership.Presence {
 	})
 }
 
-// probe asks a broker directly whether it runs. Whoever else answers at its address, such as a broker with a new disk, is not it.
-func (b *Broker) probe(ctx context.Context, id storage.BrokerID) error {
-	c, err := b.net.peers.Client(id)
-	if err != nil {
-		return err
-	}
-	res, err := intrav1connect.NewClusterServiceClient(c).Hello(ctx, &intrav1.HelloRequest{Broker: uint64(b.self)})
-	if err != nil {
-		return rpc.PeerCallError(ctx, id, err)
-	}
-	cluster := (marker{b}).Cluster()
-	if who := storage.BrokerID(res.GetBroker()); who != id || !bytes.Equal(res.GetClusterId(), cluster[:]) {
-		return fmt.Errorf("broker %s answers at the address of broker %s: %w", who, id, storage.ErrUnavailable)
-	}
-	return nil
-}
-
 // tellState tells the others by gossip when the storage here fails, fills up, or is well again.
 func (b *Broker) tellState() error {
 	look := time.NewTicker(time.Second)
@@ -65,7 +42,7 @@ func (b *Broker) tellState() error {
 		case <-look.C:
 		}
 		b.raftFull.Store(b.cp.Status().Full)
-		state := local{b}.State().Name
+		state := b.storageState().Name
 		if state == b.meta.State || state == stateServing && b.meta.State == "" {
 			continue
 		}

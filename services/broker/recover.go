@@ -15,6 +15,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
@@ -54,7 +55,7 @@ func Recover(ctx context.Context, cfg Config, log *slog.Logger, lost []storage.B
 	if id.Broker, err = storage.ParseBrokerID(m.Broker); err != nil {
 		return out, err
 	}
-	if id.Cluster, err = clusterID(m.Cluster); err != nil || m.Founding || m.Joining {
+	if id.Cluster, err = bootstrap.ParseClusterID(m.Cluster); err != nil || m.Founding || m.Joining {
 		return out, fmt.Errorf("data folder %s: its broker has never been a whole member of a cluster: %w", cfg.Data, storage.ErrFolderRefused)
 	}
 	r := &recoverer{b: &Broker{cfg: cfg, fs: fs, dir: dir, log: log}}
@@ -124,7 +125,7 @@ func (r *recoverer) surveyBuckets(ctx context.Context, m controlplane.Metadata) 
 		if err := r.b.cfg.buckets().Allow(url); err != nil && m.Root.Claim(url).Epoch == 0 {
 			return nil, err
 		}
-		b, err := openReadOnly(ctx, url)
+		b, err := bootstrap.OpenBucketReadOnly(ctx, url)
 		if err != nil {
 			return nil, err
 		}

@@ -4,16 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
-	"net/http"
-	"net/http/pprof"
-	"strings"
 	"time"
 
 	"connectrpc.com/grpchealth"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/malachilog/malachi/services/transport"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -44,7 +40,7 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	loops.Go(func() error { return b.replicas.Run(loopsCtx) })
 	loops.Go(func() error { b.router.Run(loopsCtx); return nil })
 	loops.Go(func() error { return b.refresh(loopsCtx) })
-	loops.Go(func() error { return b.retire(loopsCtx) })
+	loops.Go(func() error { b.decommission.Run(loopsCtx); return nil })
 	loops.Go(func() error { b.monitorHealth(loopsCtx); return nil })
 	loops.Go(func() error { b.tier.Run(loopsCtx); return nil })
 	loops.Go(func() error { b.expireGroups(loopsCtx); return nil })
@@ -127,7 +123,6 @@ func (b *Broker) handOver(ctx context.Context) {
 
 // refresh tells root how far the journal is, so that a disk which is rolled back is noticed at the next start.
 func (b *Broker) refresh(ctx context.Context) error {
-	setBack := false
 	due := time.NewTimer(refreshFirst)
 	defer due.Stop()
 	for {
@@ -137,105 +132,28 @@ func (b *Broker) refresh(ctx context.Context) error {
 		case <-due.C:
 			due.Reset(refreshEvery)
 		}
-		b.warnSetBack(&setBack)
+		b.clock.WarnIfSteppedBack()
 		if err := b.dir.KeepSpare(); err != nil {
 			b.log.WarnContext(ctx, "no room is kept for a start on a full disk", "error", err)
 		}
 		err := b.cp.Refresh(ctx, b.store.Stats().LastGroup)
 		switch {
 		case errors.Is(err, storage.ErrFolderRefused):
-			return b.orRemoved(ctx, err) // another process has this identity: one of the two must stop
+			return b.node.ExplainRejection(ctx, err) // another process has this identity: one of the two must stop
 		case err != nil && ctx.Err() == nil:
 			b.log.WarnContext(ctx, "journal group not reported", "error", err)
-			if err := b.replaced(ctx); err != nil {
+			if err := b.node.CheckNotReplaced(ctx); err != nil {
 				return err
 			}
 			due.Reset(refreshFirst)
 		}
-		if err := b.settleClock(ctx); err != nil && ctx.Err() == nil {
+		if err := b.clock.CompensateJump(ctx); err != nil && ctx.Err() == nil {
 			b.log.WarnContext(ctx, "the times of records are not corrected yet: nothing expires", "error", err)
 		}
-		if err := b.noteTime(); err != nil {
+		if err := b.clock.SaveTime(); err != nil {
 			b.log.WarnContext(ctx, "time not noted in the folder", "error", err)
 		}
 	}
-}
-
-// opsHandler serves the operations port.
-func (b *Broker) opsHandler() http.Handler {
-	mux := http.NewServeMux()
-	answer := func(check func() error, note func() string) http.HandlerFunc {
-		return func(w http.ResponseWriter, r *http.Request) {
-			if err := check(); err != nil {
-				http.Error(w, err.Error(), http.StatusServiceUnavailable)
-				return
-			}
-			text := "ok\n"
-			if more := note(); more != "" {
-				text += more + "\n"
-			}
-			if _, err := w.Write([]byte(text)); err != nil {
-				b.log.DebugContext(r.Context(), "health answer not sent", "error", err)
-			}
-		}
-	}
-	nothing := func() string { return "" }
-	mux.HandleFunc("GET /{$}", b.page)
-	mux.Handle("GET /livez", answer(func() error { return nil }, nothing)) // a failed disk or a lost quorum is no reason to be killed
-	mux.Handle("GET /startupz", answer(b.startedUp, nothing))
-	mux.Handle("GET /readyz", answer(b.serves, b.faults))
-	mux.Handle("GET /metrics", b.telemetry.Handler())
-	profiles := http.NewServeMux()
-	profiles.HandleFunc("/debug/pprof/", pprof.Index)
-	profiles.HandleFunc("/debug/pprof/cmdline", pprof.Cmdline)
-	profiles.HandleFunc("/debug/pprof/profile", pprof.Profile)
-	profiles.HandleFunc("/debug/pprof/symbol", pprof.Symbol)
-	profiles.HandleFunc("/debug/pprof/trace", pprof.Trace)
-	mux.Handle("/debug/pprof/", b.ownMachine(profiles))
-	return mux
-}
-
-// ownMachine keeps callers of other machines from what shows a broker's memory and takes its time, unless the configuration lets them.
-func (b *Broker) ownMachine(next http.Handler) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		host, _, err := net.SplitHostPort(r.RemoteAddr)
-		if !b.cfg.Profiling && (err != nil || !transport.IsLoopback(host)) {
-			http.Error(w, "profiles are for callers of this machine; profiling: true serves them to others", http.StatusForbidden)
-			return
-		}
-		next.ServeHTTP(w, r)
-	})
-}
-
-// serves is Ready for who sends readers here: with a full disk there is as much to read as before, and who writes is told.
-func (b *Broker) serves() error {
-	err := b.Ready()
-	if errors.Is(err, storage.ErrDiskFull) {
-		return nil
-	}
-	return err
-}
-
-// faults are what a person should look at though the broker serves.
-func (b *Broker) faults() string {
-	out := b.gossipFault()
-	if err := b.Ready(); errors.Is(err, storage.ErrDiskFull) {
-		out = strings.TrimPrefix(out+"\n"+err.Error(), "\n")
-	}
-	if st := b.cp.Status(); st.Unled > 0 {
-		out = strings.TrimPrefix(fmt.Sprintf("%s\n%d of %d metadata groups have no leader that this broker can reach: their topics can't be used here, see `malachi cluster status`", out, st.Unled, len(st.Vnodes)), "\n")
-	}
-	return out
-}
-
-func (b *Broker) startedUp() error {
-	if err := b.starting(); err != nil {
-		return err
-	}
-	if b.cp.Status().Boot == 0 {
-		return errors.New("not registered with the cluster yet")
-	}
-	return nil
 }
 
 // keysDiffer says why no other broker is seen by gossip.
@@ -243,36 +161,5 @@ func keysDiffer(at string) string {
 	return "no other broker is seen by gossip: gossip with " + at + " can't be read, as the gossip_keys of the two sides differ, or one has none"
 }
 
-// Ready is nil while the broker serves, and else says what it waits for. With storage.ErrDiskFull it reads only, which /readyz takes as ready. Safe for concurrent use, and before Run.
-func (b *Broker) Ready() error {
-	if err := b.starting(); err != nil {
-		return err
-	}
-	if b.health.DiskHung() { // before anything touches the disk
-		return errors.New("a disk of this broker does not complete writes")
-	}
-	if reason := b.health.Reason(b.self); reason != "" {
-		return errors.New("this broker is degraded: " + reason)
-	}
-	st := b.cp.Status()
-	switch {
-	case !b.ready.Load():
-		return errors.New("starting or draining")
-	case st.Err != nil:
-		return fmt.Errorf("control plane: %w", st.Err)
-	case b.gossipFault() != "" && b.presence.Blind():
-		return errors.New(b.gossipFault())
-	case !st.Ready:
-		return errors.New("no metadata group has a leader that this broker can reach")
-	case b.store.Failed() != nil:
-		return errors.New("storage has failed")
-	case !b.repair.Upkeep.Settled():
-		return errors.New("replicas of the last start are being verified")
-	case b.diskFull():
-		free, _ := b.disk()
-		return fmt.Errorf("%w: %d bytes are free, which is too little above the reserve: nothing new is taken here, reads go on", storage.ErrDiskFull, free)
-	case b.raftFull.Load():
-		return fmt.Errorf("%w: no room is left for the Raft log in %s: free some; no topic can be made, and no new segment is headed here", storage.ErrDiskFull, b.cfg.raftDir())
-	}
-	return nil
-}
+// ErrRemoved ends a broker that was decommissioned, once the cluster has removed it: nothing is wrong, and nothing is left to do.
+var ErrRemoved = controlplane.ErrRemoved

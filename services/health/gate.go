@@ -1,13 +1,11 @@
-package broker
+package health
 
 import (
 	"context"
-	"fmt"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/rpc"
-	"github.com/malachilog/malachi/storage"
 )
 
 // gate turns producers and consumers away while this broker is degraded.
@@ -21,27 +19,10 @@ type gate struct {
 	checkQuorum  func(topic string) error
 }
 
-func (b *Broker) gateServices(s rpc.Services) rpc.Services {
-	g := &gate{s.Produce, s.Fetch, s.Group, b.health.WhileHealthy, b.checkQuorum}
+// Gate wraps the public services so that they reject producers and consumers while this broker is degraded. checkQuorum returns an error if too few brokers are reachable to commit a write to the topic.
+func (m *Monitor) Gate(s rpc.Services, checkQuorum func(topic string) error) rpc.Services {
+	g := &gate{s.Produce, s.Fetch, s.Group, m.WhileHealthy, checkQuorum}
 	return rpc.Services{Produce: g, Fetch: g, Group: g, Admin: s.Admin}
-}
-
-// checkQuorum fails if this broker is in a minority that is too small to commit
-// a record of the topic. It is not degraded then: the others might be down.
-func (b *Broker) checkQuorum(topic string) error {
-	if !b.presence.Blind() {
-		return nil
-	}
-	t, ok := b.cp.CachedTopic(topic)
-	if !ok {
-		return nil
-	}
-	live := 1 + len(b.listLivePeers())
-	if policy, resolved := b.cp.CachedPolicyOf(t); resolved && live < policy.Quorum() {
-		return fmt.Errorf("a write needs %d brokers, and this one sees only %d: %w",
-			policy.Quorum(), live, storage.ErrUnavailable)
-	}
-	return nil
 }
 
 // guardRead runs read, and interrupts it if the broker becomes degraded.

@@ -1,9 +1,9 @@
-// Package founding brings a broker of no cluster into one: it founds a cluster if it was told to and may, and else joins one.
+// Package discovery brings a broker of no cluster into one: it founds a cluster if it was told to and may, and else joins one.
 //
 // A cluster is founded once. Decide is the rule, and is PURE; Settle asks the others and carries it out; the same service answers others,
 // before and after. What a broker is lives in the marker of its data directory: after a crash at any point it asks anew. Settle owns its
 // goroutines; a Service is safe for concurrent use. Its mutex is never held during I/O.
-package founding
+package discovery
 
 import (
 	"context"

@@ -1,4 +1,4 @@
-package broker
+package ops
 
 import (
 	"bytes"
@@ -14,7 +14,6 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -49,17 +48,17 @@ type pageTopic struct {
 }
 
 // page shows a person what this broker knows. It asks nobody, so it comes also where the others are gone.
-func (b *Broker) page(w http.ResponseWriter, r *http.Request) {
+func (s *Server) page(w http.ResponseWriter, r *http.Request) {
 	o := overview{Health: "Ready"}
-	if err := b.serves(); err != nil {
+	if err := s.ReadyForReads(); err != nil {
 		o.Health = "Not ready: " + err.Error()
 	}
-	if b.front.opened.Load() {
-		b.show(&o, r.FormValue("prefix"), r.FormValue("after"))
+	if s.deps.Starting() == nil {
+		s.show(&o, r.FormValue("prefix"), r.FormValue("after"))
 	}
 	var out bytes.Buffer
 	if err := pageTemplate.Execute(&out, o); err != nil {
-		b.log.ErrorContext(r.Context(), "the page cannot be made", "error", err)
+		s.deps.Logger.ErrorContext(r.Context(), "the page cannot be made", "error", err)
 		http.Error(w, "the page cannot be made; the broker's log says why", http.StatusInternalServerError)
 		return
 	}
@@ -67,30 +66,30 @@ func (b *Broker) page(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Cache-Control", "no-store")
 	w.Header().Set("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'; form-action 'self'; frame-ancestors 'none'")
 	if _, err := w.Write(out.Bytes()); err != nil {
-		b.log.DebugContext(r.Context(), "page not sent", "error", err)
+		s.deps.Logger.DebugContext(r.Context(), "page not sent", "error", err)
 	}
 }
 
-func (b *Broker) show(o *overview, prefix, after string) {
-	st := b.cp.Status()
-	o.Faults, o.ID, o.Version, o.Cluster, o.Level = b.faults(), b.self.String(), b.cfg.Version, st.Cluster.String(), int(st.Level)
-	o.API, _ = b.URLs()
-	o.Written, o.Read = b.flow(storage.TopicUID{})
-	free, total := b.disk()
+func (s *Server) show(o *overview, prefix, after string) {
+	st := s.broker.ControlPlane.Status()
+	o.Faults, o.ID, o.Version, o.Cluster, o.Level = s.faults(), s.broker.ID.String(), s.broker.Version, st.Cluster.String(), int(st.Level)
+	o.API = s.broker.API
+	o.Written, o.Read = s.flow(storage.TopicUID{})
+	free, total := s.broker.DiskSpace()
 	o.Disk = fmt.Sprintf("%s free of %s", humanize.IBytes(free), humanize.IBytes(total))
-	for _, m := range b.cp.CachedState().Brokers {
+	for _, m := range s.broker.ControlPlane.CachedState().Brokers {
 		e := pageBroker{ID: m.ID.String(), State: m.State.String()}
-		if b.absent(m.ID) > 0 {
+		if s.broker.Presence.Absent(m.ID) > 0 {
 			e.State += ", away"
-		} else if reason := b.health.Reason(m.ID); reason != "" {
+		} else if reason := s.broker.Health.Reason(m.ID); reason != "" {
 			e.State += ", degraded: " + reason
 		}
 		if at := m.Addresses["ops"]; at != "" {
-			e.Ops = b.net.scheme() + "://" + at
+			e.Ops = s.broker.Scheme + "://" + at
 		}
 		o.Brokers = append(o.Brokers, e)
 	}
-	topics := b.allTopics()
+	topics := s.ListTopics()
 	o.Total, o.Prefix = len(topics), prefix
 	topics = slices.DeleteFunc(topics, func(t *metadata.Topic) bool { return t.Name <= after || !strings.HasPrefix(t.Name, prefix) })
 	if len(topics) > pageTopics {
@@ -99,39 +98,31 @@ func (b *Broker) show(o *overview, prefix, after string) {
 	}
 	for _, t := range topics {
 		e := pageTopic{Name: t.Name, Policy: cmp.Or(t.Policy, root.DefaultPolicy), Ranges: len(t.Owners()), Segments: t.Segments()}
-		e.Written, e.Read = b.flow(t.UID)
+		e.Written, e.Read = s.flow(t.UID)
 		for _, r := range t.Owners() {
-			e.Blocked = cmp.Or(e.Blocked, b.coord.Blocked(r.ID))
+			e.Blocked = cmp.Or(e.Blocked, s.broker.Blocked(r.ID))
 		}
 		o.Topics = append(o.Topics, e)
 	}
 }
 
 // flow words how much is written to a topic and read from it here; nothing where there is none.
-func (b *Broker) flow(topic storage.TopicUID) (written, read string) {
-	words := func(r telemetry.Rate) string {
+func (s *Server) flow(topic storage.TopicUID) (written, read string) {
+	words := func(r Rate) string {
 		if r.Records < 0.1 {
 			return ""
 		}
 		return fmt.Sprintf("%s records/s, %s/s", humanize.CommafWithDigits(r.Records, 1), humanize.IBytes(uint64(r.Bytes)))
 	}
-	w, r := b.telemetry.Flow(topic)
+	w, r := s.broker.Flow(topic)
 	return words(w), words(r)
 }
 
-// allTopics are the topics that this broker knows of, by name.
-func (b *Broker) allTopics() (out []*metadata.Topic) {
-	for _, v := range b.cp.Vnodes() {
-		out = append(out, b.cp.CachedTopics(v)...)
+// ListTopics are the topics that this broker knows of, by name.
+func (s *Server) ListTopics() (out []*metadata.Topic) {
+	for _, v := range s.broker.ControlPlane.Vnodes() {
+		out = append(out, s.broker.ControlPlane.CachedTopics(v)...)
 	}
 	slices.SortFunc(out, func(a, b *metadata.Topic) int { return strings.Compare(a.Name, b.Name) })
-	return out
-}
-
-// TopicNames are the names of all topics that this broker knows of, in order.
-func (b *Broker) TopicNames() (out []string) {
-	for _, t := range b.allTopics() {
-		out = append(out, t.Name)
-	}
 	return out
 }

@@ -1,4 +1,4 @@
-package broker
+package decommission
 
 import (
 	"context"
@@ -44,13 +44,13 @@ func TestBrokerIsRemovedOnlyByWhatIsRead(t *testing.T) {
 	read := func(views ...*metadata.View) func(context.Context) (*metadata.Catalog, error) {
 		return func(context.Context) (*metadata.Catalog, error) { return metadata.NewCatalog(views...) }
 	}
-	if err := nothingOn(t.Context(), leaver, read()); !errors.Is(err, storage.ErrUnavailable) {
+	if err := checkNoReplicas(t.Context(), leaver, read()); !errors.Is(err, storage.ErrUnavailable) {
 		t.Errorf("a group cannot be read: %v", err)
 	}
-	if err := nothingOn(t.Context(), leaver, read(full)); !errors.Is(err, storage.ErrConflict) {
+	if err := checkNoReplicas(t.Context(), leaver, read(full)); !errors.Is(err, storage.ErrConflict) {
 		t.Errorf("an open segment is there: %v", err)
 	}
-	if err := nothingOn(t.Context(), leaver, read(free)); err != nil {
+	if err := checkNoReplicas(t.Context(), leaver, read(free)); err != nil {
 		t.Errorf("nothing is there: %v", err)
 	}
 }
@@ -75,7 +75,7 @@ func TestCopiesWithoutAnotherPlaceAreCounted(t *testing.T) {
 		{"another broker", []placement.Broker{{ID: 0xd}}, 3, 0},
 		{"another that is away", []placement.Broker{{ID: 0xd, Absent: true}}, 3, 1},
 	} {
-		got := homeless(leaver, []*metadata.Topic{topic}, append(brokers, c.more...), func(*metadata.Topic) int { return c.copies })
+		got := countUnplaceable(leaver, []*metadata.Topic{topic}, append(brokers, c.more...), func(*metadata.Topic) int { return c.copies })
 		if got != c.want {
 			t.Errorf("%s: %d segments have no other place, want %d", c.what, got, c.want)
 		}
@@ -86,13 +86,13 @@ func TestCopiesWithoutAnotherPlaceAreCounted(t *testing.T) {
 func TestLeavingBrokersSayWhatTheyWaitFor(t *testing.T) {
 	for _, c := range []struct {
 		state root.BrokerState
-		waits []string
+		waits blockers
 		told  int
 	}{
-		{root.BrokerActive, nil, 0}, {root.BrokerDraining, nil, 0}, {root.BrokerDecommissioning, nil, 1}, {root.BrokerDecommissioning, []string{"a", "b"}, 2},
+		{root.BrokerActive, blockers{}, 0}, {root.BrokerDraining, blockers{}, 0}, {root.BrokerDecommissioning, blockers{}, 1}, {root.BrokerDecommissioning, blockers{open: 1, raftGroups: 1}, 2},
 	} {
-		if got := untilGone(root.Broker{State: c.state}, c.waits); len(got) != c.told {
-			t.Errorf("a broker that is %s and waits for %q: %q", c.state, c.waits, got)
+		if got := c.waits.format(c.state); len(got) != c.told {
+			t.Errorf("a broker that is %s and waits for %+v: %q", c.state, c.waits, got)
 		}
 	}
 }

@@ -1,0 +1,279 @@
+package admin
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"sync"
+	"time"
+
+	"connectrpc.com/connect/v2"
+	"golang.org/x/sync/errgroup"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/repair"
+	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+)
+
+// askAllPatience bounds the query for blocked ranges on all brokers.
+const askAllPatience = 3 * time.Second
+
+// Shards reports on the metadata shards.
+type Shards interface {
+	Vnodes() []uint32
+	Groups() []controlplane.GroupStatus
+	ReadVnode(context.Context, uint32) (*metadata.View, error)
+	CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool)
+}
+
+// Coordinator manages ranges. See coordinator.Coordinator for the contracts.
+type Coordinator interface {
+	Blocked(storage.RangeID) string
+	AllBlocked() map[storage.RangeID]string
+	Replace(ctx context.Context, ids ...storage.RangeID) ([]storage.RangeID, error)
+}
+
+// ViewDeps are the collaborators of a ClusterView.
+type ViewDeps struct {
+	Self         storage.BrokerID
+	ControlPlane Shards
+	Coordinator  Coordinator
+	Repair       *repair.Service
+	Peers        *rpc.Peers
+	// LivePeers returns the other brokers that are online.
+	LivePeers func() []storage.BrokerID
+	// Committed asks the primary of an open segment for its committed end.
+	Committed func(context.Context, *metadata.Segment) (storage.End, error)
+	// State returns the storage state of this broker.
+	State func() State
+	// ClearFailed restarts this broker's failed storage.
+	ClearFailed func(context.Context) error
+	// Absent, Version and Waits implement the methods of Peers with the same names.
+	Absent  func(storage.BrokerID) time.Duration
+	Version func(storage.BrokerID) string
+	Waits   func(root.Broker) []string
+	Logger  *slog.Logger
+}
+
+// ClusterView collects the live state that the metadata does not hold, from this broker and its peers. It implements Peers and Local, and is safe for concurrent use.
+type ClusterView struct{ deps ViewDeps }
+
+// NewClusterView returns a view. It does no I/O.
+func NewClusterView(deps ViewDeps) *ClusterView { return &ClusterView{deps} }
+
+// Absent implements Peers.
+func (cv *ClusterView) Absent(id storage.BrokerID) time.Duration { return cv.deps.Absent(id) }
+
+// Version implements Peers.
+func (cv *ClusterView) Version(id storage.BrokerID) string { return cv.deps.Version(id) }
+
+// Waits implements Peers.
+func (cv *ClusterView) Waits(b root.Broker) []string { return cv.deps.Waits(b) }
+
+// Replace implements Peers.
+func (cv *ClusterView) Replace(ctx context.Context, ids ...storage.RangeID) ([]storage.RangeID, error) {
+	return cv.deps.Coordinator.Replace(ctx, ids...)
+}
+
+// Blocked implements Local.
+func (cv *ClusterView) Blocked(id storage.RangeID) string { return cv.deps.Coordinator.Blocked(id) }
+
+// committedPatience bounds how long somebody who looks at ranges waits for primaries, and committedAtOnce how many are asked at a time.
+const (
+	committedPatience = time.Second
+	committedAtOnce   = 32
+)
+
+// Committed asks the primaries of open segments.
+func (cv *ClusterView) Committed(ctx context.Context, open []*metadata.Segment) map[storage.SegmentID]storage.End {
+	ctx, cancel := context.WithTimeout(ctx, committedPatience)
+	defer cancel()
+	out, mu := make(map[storage.SegmentID]storage.End, len(open)), sync.Mutex{}
+	var group errgroup.Group
+	group.SetLimit(committedAtOnce)
+	for _, seg := range open {
+		group.Go(func() error {
+			if end, err := cv.deps.Committed(ctx, seg); err == nil {
+				mu.Lock()
+				defer mu.Unlock()
+				out[seg.ID] = end
+			}
+			return nil
+		})
+	}
+	_ = group.Wait()
+	return out
+}
+
+// TopicName is the name of a topic, or its uid.
+func (cv *ClusterView) TopicName(uid storage.TopicUID) string {
+	if t, ok := cv.deps.ControlPlane.CachedTopicByUID(uid); ok {
+		return t.Name
+	}
+	return uid.String()
+}
+
+// Copies is what is short of copies, over all topics.
+func (cv *ClusterView) Copies() *v1.Copies {
+	s := cv.deps.Repair.Shortage(false)
+	return &v1.Copies{
+		ShortSegments: int64(s.Segments), MissingBytes: s.Missing, Coming: int64(s.Coming), ComingBytes: s.ComingBytes, ShortOpen: int64(s.Open),
+	}
+}
+
+// AllBlocked asks every broker that is there. What nobody answers for is told: a group without a quorum has no coordinator, and that one knows of no
+// blocked range must not look as if there were none.
+func (cv *ClusterView) AllBlocked(ctx context.Context) (blocked map[storage.RangeID]string, unanswered []int32, err error) {
+	ctx, cancel := context.WithTimeout(ctx, askAllPatience)
+	defer cancel()
+	before := cv.vnodeLeaders()
+	blocked = cv.deps.Coordinator.AllBlocked()
+	answered := map[storage.BrokerID]bool{cv.deps.Self: true}
+	var mu sync.Mutex // of the two above
+	// Concurrently, because one silent broker uses up the whole timeout.
+	var led map[uint32]bool
+	var quorums sync.WaitGroup
+	quorums.Go(func() { led = cv.haveQuorum(ctx) })
+	cv.askOthers(func(id storage.BrokerID, c *connect.Client) {
+		part, err := blockedOf(ctx, c)
+		if err != nil {
+			cv.deps.Logger.DebugContext(ctx, "a broker does not say which ranges are blocked", "broker", id.String(), "error", err)
+			return
+		}
+		mu.Lock()
+		defer mu.Unlock()
+		answered[id] = true
+		maps.Copy(blocked, part)
+	})
+	quorums.Wait()
+	return blocked, silent(cv.deps.ControlPlane.Vnodes(), led, before, cv.vnodeLeaders(), answered), nil
+}
+
+// silent are the vnodes that nobody has answered for: without a quorum, or with a leader that was not asked, or was another before.
+func silent(vnodes []uint32, led map[uint32]bool, before, after map[uint32]storage.BrokerID, answered map[storage.BrokerID]bool) (out []int32) {
+	for _, v := range vnodes {
+		leader := before[v]
+		if !led[v] || leader == 0 || leader != after[v] || !answered[leader] {
+			out = append(out, int32(v))
+		}
+	}
+	return out
+}
+
+func blockedOf(ctx context.Context, c *connect.Client) (map[storage.RangeID]string, error) {
+	res, err := intrav1connect.NewCoordinatorServiceClient(c).Blocked(ctx, &intrav1.BlockedRequest{})
+	if err != nil {
+		return nil, err
+	}
+	out := map[storage.RangeID]string{}
+	for _, e := range res.GetRanges() {
+		id, err := rpc.ParseRangeKey(e.GetRange())
+		if err != nil {
+			return nil, err
+		}
+		out[id] = e.GetBy()
+	}
+	return out, nil
+}
+
+// askOthers calls f for every other broker that is there, all at once, and returns when all calls have.
+func (cv *ClusterView) askOthers(f func(storage.BrokerID, *connect.Client)) {
+	var group sync.WaitGroup
+	defer group.Wait()
+	for _, id := range cv.deps.LivePeers() {
+		if c, err := cv.deps.Peers.Client(id); err == nil {
+			group.Go(func() { f(id, c) })
+		}
+	}
+}
+
+// vnodeLeaders is who leads each vnode, as far as it is known here.
+func (cv *ClusterView) vnodeLeaders() map[uint32]storage.BrokerID {
+	out := map[uint32]storage.BrokerID{}
+	for _, g := range cv.deps.ControlPlane.Groups() {
+		if g.Vnode >= 0 {
+			out[uint32(g.Vnode)] = g.Leader
+		}
+	}
+	return out
+}
+
+// haveQuorum are the vnodes that a quorum of their brokers answers for now.
+func (cv *ClusterView) haveQuorum(ctx context.Context) map[uint32]bool {
+	var mu sync.Mutex
+	var group sync.WaitGroup
+	out := map[uint32]bool{}
+	for _, v := range cv.deps.ControlPlane.Vnodes() {
+		group.Go(func() {
+			if _, err := cv.deps.ControlPlane.ReadVnode(ctx, v); err == nil {
+				mu.Lock()
+				defer mu.Unlock()
+				out[v] = true
+			}
+		})
+	}
+	group.Wait()
+	return out
+}
+
+// statePatience bounds the question to each broker how it is.
+const statePatience = time.Second
+
+// States asks the other brokers that are there how they are.
+func (cv *ClusterView) States(ctx context.Context) map[storage.BrokerID]State {
+	ctx, cancel := context.WithTimeout(ctx, statePatience)
+	defer cancel()
+	out := map[storage.BrokerID]State{cv.deps.Self: cv.deps.State()}
+	var mu sync.Mutex
+	cv.askOthers(func(id storage.BrokerID, c *connect.Client) {
+		res, err := intrav1connect.NewClusterServiceClient(c).Hello(ctx, &intrav1.HelloRequest{Broker: uint64(cv.deps.Self)})
+		if err != nil || storage.BrokerID(res.GetBroker()) != id {
+			return // its state stays unknown
+		}
+		mu.Lock()
+		defer mu.Unlock()
+		out[id] = State{Name: res.GetState(), DiskFree: res.GetDiskFreeBytes(), DiskTotal: res.GetDiskTotalBytes()}
+	})
+	return out
+}
+
+// ClearFailed has a broker recover its folder, this one too.
+func (cv *ClusterView) ClearFailed(ctx context.Context, id storage.BrokerID) error {
+	if id == cv.deps.Self {
+		return cv.deps.ClearFailed(ctx)
+	}
+	r, err := wire.NewRemote(cv.deps.Peers, id)
+	if err == nil {
+		err = r.ClearFailed(ctx)
+	}
+	if err != nil {
+		return fmt.Errorf("clear failed storage: %w", err)
+	}
+	return nil
+}
+
+// Resolve is coordinator.Resolve in the words of the API.
+func (cv *ClusterView) Resolve(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (Resolution, error) {
+	res, err := cv.deps.Repair.Resolve(ctx, id, lostFrom, giveUp)
+	if err != nil {
+		return Resolution{}, err
+	}
+	out := Resolution{CanLoseFrom: res.CanLoseFrom, Advice: res.Advice}
+	for _, e := range res.Copies {
+		c := &v1.SegmentCopy{Broker: e.Broker.String(), Reached: e.Reached, Intact: e.Intact, Fault: e.Fault}
+		if e.VerifiedEnd != nil {
+			n := uint64(*e.VerifiedEnd)
+			c.VerifiedEnd = &n
+		}
+		out.Copies = append(out.Copies, c)
+	}
+	return out, nil
+}

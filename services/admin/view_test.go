@@ -1,0 +1,21 @@
+package admin
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/malachilog/malachi/storage"
+)
+
+// TestSilenceIsNotNo: a metadata group counts as asked for its blocked ranges only if it has a quorum and its leader has answered.
+func TestSilenceIsNotNo(t *testing.T) {
+	vnodes := []uint32{0, 1, 2, 3, 4, 5}
+	led := map[uint32]bool{0: true, 1: true, 2: true, 3: true, 5: true}
+	before := map[uint32]storage.BrokerID{0: 1, 1: 2, 2: 1, 4: 1, 5: 3}
+	after := map[uint32]storage.BrokerID{0: 1, 1: 2, 2: 2, 3: 1, 4: 1, 5: 3}
+	answered := map[storage.BrokerID]bool{1: true, 2: true}
+	// 2 has changed hands, 3 had no leader, 4 has no quorum, and the leader of 5 is silent.
+	if got := silent(vnodes, led, before, after, answered); !slices.Equal(got, []int32{2, 3, 4, 5}) {
+		t.Errorf("unanswered: %v", got)
+	}
+}

@@ -1,0 +1,68 @@
+package bootstrap
+
+import (
+	"context"
+	"fmt"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/services/bootstrap/discovery"
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+)
+
+// Registry is the list of brokers in the metadata.
+type Registry interface {
+	CachedState() *root.State
+	Admit(context.Context, controlplane.AdmitRequest) (controlplane.Admission, error)
+}
+
+// StartAdmitting lets other brokers join the cluster and register their starts through this one.
+func (n *Node) StartAdmitting(r Registry) { n.Discovery.Admits(admitter{n.cfg.Self, n.deps.Peers, r}) }
+
+// admitter adds brokers to the registry.
+type admitter struct {
+	self     storage.BrokerID
+	peers    *rpc.Peers
+	registry Registry
+}
+
+// Admit implements discovery.Admitter.
+func (a admitter) Admit(ctx context.Context, n discovery.Newcomer) (discovery.Admission, error) {
+	if err := a.onlyOne(ctx, n); err != nil {
+		return discovery.Admission{}, err
+	}
+	addresses := map[string]string{"rpc": n.RPC, "raft": n.Raft, "api": n.API, "gossip": n.Gossip}
+	if n.Start.Ops != "" {
+		addresses["ops"] = n.Start.Ops
+	}
+	admitted, err := a.registry.Admit(ctx, controlplane.AdmitRequest{Broker: n.Broker, Addresses: addresses, Attributes: n.Attributes, Level: n.Level,
+		Boot: n.Start.Boot, JournalGroup: n.Start.JournalGroup, Start: n.Start.Nonce})
+	if err != nil {
+		return discovery.Admission{}, err
+	}
+	out := discovery.Admission{Generation: admitted.Generation}
+	for _, r := range a.registry.CachedState().Brokers {
+		if r.ID == n.Broker {
+			out.Boot, out.JournalGroup = r.Boot, r.JournalGroup
+		}
+		out.Known = append(out.Known, discovery.Known{Broker: r.ID, RPC: r.Addresses["rpc"], Raft: r.Addresses["raft"], Gossip: r.Addresses["gossip"]})
+	}
+	return out, nil
+}
+
+// onlyOne refuses a broker whose id answers at the address that is registered for it, if that is another one: its folder is a copy of one that is in use.
+func (a admitter) onlyOne(ctx context.Context, n discovery.Newcomer) error {
+	known, _ := a.registry.CachedState().Broker(n.Broker)
+	at := known.Addresses["rpc"]
+	if at == "" || at == n.RPC {
+		return nil
+	}
+	res, err := intrav1connect.NewClusterServiceClient(a.peers.At(at)).Hello(ctx, &intrav1.HelloRequest{Broker: uint64(a.self)})
+	if err == nil && storage.BrokerID(res.GetBroker()) == n.Broker {
+		return fmt.Errorf("clone_or_rollback: broker %s runs at %s: the folder at %s is a copy: %w", n.Broker, at, n.RPC, storage.ErrFolderRefused)
+	}
+	return nil
+}

@@ -1,0 +1,49 @@
+package bootstrap
+
+import (
+	"crypto/rand"
+	"encoding/hex"
+	"fmt"
+
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/datadir"
+)
+
+// ParseClusterID parses the cluster id of a marker. A malformed id is storage.ErrFolderRefused.
+func ParseClusterID(text string) (id storage.ClusterID, err error) {
+	raw, err := hex.DecodeString(text)
+	if err != nil || len(raw) != len(id) {
+		return id, fmt.Errorf("cluster id %.40q: %w", text, storage.ErrFolderRefused)
+	}
+	copy(id[:], raw)
+	return id, nil
+}
+
+// marker shows the data directory's marker to the founding.
+type marker struct{ dir *datadir.Dir }
+
+// Cluster is what is durable.
+func (m marker) Cluster() storage.ClusterID {
+	id, err := ParseClusterID(m.dir.Marker().Cluster)
+	if err != nil {
+		return storage.ClusterID{}
+	}
+	return id
+}
+
+// Found draws an id and makes it durable.
+func (m marker) Found() (storage.ClusterID, error) {
+	var id storage.ClusterID
+	if _, err := rand.Read(id[:]); err != nil {
+		return id, err
+	}
+	return id, m.setCluster(id, true)
+}
+
+// Join makes the cluster durable.
+func (m marker) Join(id storage.ClusterID) error { return m.setCluster(id, false) }
+
+func (m marker) setCluster(id storage.ClusterID, founding bool) error {
+	_, err := m.dir.Update(func(m *datadir.Marker) { m.Cluster, m.Founding, m.Joining = id.String(), founding, !founding })
+	return err
+}

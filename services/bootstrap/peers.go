@@ -1,0 +1,147 @@
+package bootstrap
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"connectrpc.com/connect/v2"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+)
+
+// RaftReplicas reports on this broker's replicas of the Raft groups.
+type RaftReplicas interface {
+	Replica(ctx context.Context, group uint64, number uint32) (storage.Boot, error)
+	Numbers(context.Context, storage.BrokerID) (controlplane.Told, error)
+}
+
+// RaftGroupServer implements intrav1connect.GroupServiceHandler, which is about Raft groups, not consumer groups.
+type RaftGroupServer struct {
+	Self     storage.BrokerID
+	Replicas RaftReplicas
+}
+
+// Replica answers for this broker's replica.
+func (s RaftGroupServer) Replica(ctx context.Context, req *intrav1.ReplicaRequest) (*intrav1.ReplicaResponse, error) {
+	boot, err := s.Replicas.Replica(ctx, req.GetGroup(), req.GetNumber())
+	if err != nil {
+		return nil, err
+	}
+	return &intrav1.ReplicaResponse{Broker: uint64(s.Self), Boot: uint64(boot)}, nil
+}
+
+// Numbers answers a broker that asks for itself.
+func (s RaftGroupServer) Numbers(ctx context.Context, req *intrav1.NumbersRequest) (*intrav1.NumbersResponse, error) {
+	told, err := s.Replicas.Numbers(ctx, storage.BrokerID(req.GetBroker()))
+	if err != nil {
+		return nil, err
+	}
+	return &intrav1.NumbersResponse{Removed: told.Removed, Numbers: told.Numbers}, nil
+}
+
+// ProbeRaftReplica asks a broker for its replica of a group. Whoever else answers at its address, such as a broker with a new disk, is not it. A build that
+// does not know the question says at least who it is; its boot is 0 then.
+func (n *Node) ProbeRaftReplica(ctx context.Context, id storage.BrokerID, group uint64, number uint32) (storage.Boot, error) {
+	c, err := n.deps.Peers.Client(id)
+	if err != nil {
+		return 0, err
+	}
+	res, err := intrav1connect.NewGroupServiceClient(c).Replica(ctx, &intrav1.ReplicaRequest{Group: group, Number: number})
+	switch {
+	case unknownCall(err):
+		return 0, n.ProbeBroker(ctx, id)
+	case err != nil:
+		return 0, rpc.PeerCallError(ctx, id, err)
+	case storage.BrokerID(res.GetBroker()) != id || res.GetBoot() == 0:
+		return 0, fmt.Errorf("broker %s answers at the address of broker %s: %w", storage.BrokerID(res.GetBroker()), id, storage.ErrUnavailable)
+	}
+	return storage.Boot(res.GetBoot()), nil
+}
+
+// unknownCall reports whether a broker runs a build that does not know a call.
+func unknownCall(err error) bool {
+	ce, ok := errors.AsType[*connect.Error](err)
+	return ok && ce.Code() == connect.CodeUnimplemented
+}
+
+// askPatience bounds a question to another broker; one that does not answer must not hold up who asks.
+const askPatience = time.Second
+
+// askAll calls f for every address at which a broker of the cluster may be found, all at once: those of the configuration, and those of all brokers that
+// this one ever heard of. It returns when all calls have.
+func (n *Node) askAll(ctx context.Context, patience time.Duration, f func(ctx context.Context, at string, c *connect.Client)) {
+	self := n.cfg.RPC
+	addresses := slices.Concat(n.cfg.Seeds, n.cfg.List, n.deps.KnownPeers())
+	slices.Sort(addresses)
+	ctx, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	var group sync.WaitGroup
+	defer group.Wait()
+	for _, at := range slices.Compact(addresses) {
+		if at != self && at != "" {
+			group.Go(func() { f(ctx, at, n.deps.Peers.At(at)) })
+		}
+	}
+}
+
+// hello is what a broker of this cluster says of itself; nil: another one listens there, or none.
+func (n *Node) hello(ctx context.Context, c *connect.Client) *intrav1.HelloResponse {
+	cluster := n.marker.Cluster()
+	hello, err := intrav1connect.NewClusterServiceClient(c).Hello(ctx, &intrav1.HelloRequest{Broker: uint64(n.cfg.Self)})
+	if err != nil || !bytes.Equal(hello.GetClusterId(), cluster[:]) {
+		return nil
+	}
+	return hello
+}
+
+// FetchReplicaNumbers asks all other brokers under which numbers this one takes part in the metadata's groups. The highest count: a number never falls.
+func (n *Node) FetchReplicaNumbers(ctx context.Context) (controlplane.Told, error) {
+	var mu sync.Mutex // of what follows
+	told, answers := controlplane.Told{Numbers: map[uint64]uint32{}}, 0
+	n.askAll(ctx, askPatience, func(ctx context.Context, _ string, c *connect.Client) {
+		if h := n.hello(ctx, c); h == nil || storage.BrokerID(h.GetBroker()) == n.cfg.Self {
+			return
+		}
+		res, err := intrav1connect.NewGroupServiceClient(c).Numbers(ctx, &intrav1.NumbersRequest{Broker: uint64(n.cfg.Self)})
+		if err != nil {
+			return
+		}
+		mu.Lock()
+		defer mu.Unlock()
+		answers++
+		told.Removed = told.Removed || res.GetRemoved()
+		for group, number := range res.GetNumbers() {
+			told.Numbers[group] = max(told.Numbers[group], number)
+		}
+	})
+	if answers == 0 {
+		return told, fmt.Errorf("no other broker tells: %w", storage.ErrUnavailable)
+	}
+	return told, nil
+}
+
+// ProbeBroker asks a broker directly whether it runs. Whoever else answers at its address, such as a broker with a new disk, is not it.
+func (n *Node) ProbeBroker(ctx context.Context, id storage.BrokerID) error {
+	c, err := n.deps.Peers.Client(id)
+	if err != nil {
+		return err
+	}
+	res, err := intrav1connect.NewClusterServiceClient(c).Hello(ctx, &intrav1.HelloRequest{Broker: uint64(n.cfg.Self)})
+	if err != nil {
+		return rpc.PeerCallError(ctx, id, err)
+	}
+	cluster := n.marker.Cluster()
+	if who := storage.BrokerID(res.GetBroker()); who != id || !bytes.Equal(res.GetClusterId(), cluster[:]) {
+		return fmt.Errorf("broker %s answers at the address of broker %s: %w", who, id, storage.ErrUnavailable)
+	}
+	return nil
+}

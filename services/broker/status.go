@@ -1,0 +1,137 @@
+package broker
+
+import (
+	"github.com/malachilog/malachi/services/admin"
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/ops"
+	"github.com/malachilog/malachi/services/telemetry"
+	"github.com/malachilog/malachi/storage"
+)
+
+func (b *Broker) newClusterView() *admin.ClusterView {
+	return admin.NewClusterView(admin.ViewDeps{
+		Self: b.self, ControlPlane: b.cp, Coordinator: b.coord, Repair: b.repair, Peers: b.net.peers, Logger: b.log,
+		LivePeers: b.listLivePeers, Committed: b.router.Committed, State: b.storageState, ClearFailed: b.replicas.ClearFailed,
+		Absent: b.absent, Version: b.versionOf, Waits: b.describeWaits,
+	})
+}
+
+// attachOps gives the operations port access to the services, once all of them exist.
+func (b *Broker) attachOps() {
+	api, _ := b.URLs()
+	b.ops.Attach(ops.Broker{
+		ID: b.self, Version: b.cfg.Version, API: api, Scheme: b.net.scheme(), RaftDir: b.cfg.raftDir(),
+		ControlPlane: b.cp, Health: b.health, Presence: b.presence, Store: b.store,
+		Running: b.ready.Load, RaftFull: b.raftFull.Load, Settled: b.repair.Upkeep.Settled,
+		GossipFault: b.gossipFault, DiskSpace: b.disk, Blocked: b.coord.Blocked,
+		Flow: func(topic storage.TopicUID) (written, read ops.Rate) {
+			w, r := b.telemetry.Flow(topic)
+			return ops.Rate(w), ops.Rate(r)
+		},
+	})
+}
+
+// Ready returns nil while the broker serves requests, and otherwise the reason. With storage.ErrDiskFull it still serves reads. Ready is safe for concurrent use, also before Run.
+func (b *Broker) Ready() error { return b.ops.Ready() }
+
+// TopicNames returns the sorted names of all topics in the cached metadata.
+func (b *Broker) TopicNames() (out []string) {
+	for _, t := range b.ops.ListTopics() {
+		out = append(out, t.Name)
+	}
+	return out
+}
+
+// States of a broker, as other brokers and people are told.
+const (
+	stateServing  = "serving"
+	stateFailed   = "storage_failed"
+	stateFull     = "disk_full"
+	stateHung     = "disk_hung"
+	stateDegraded = "degraded"
+)
+
+// versionOf is the build of a broker that is there.
+func (b *Broker) versionOf(id storage.BrokerID) string {
+	for _, m := range b.members.Members() {
+		if m.ID == id {
+			return m.Version
+		}
+	}
+	return ""
+}
+
+// describeWaits is what a drain or decommission of a broker still waits for, and whether gossip with it does.
+func (b *Broker) describeWaits(r root.Broker) []string {
+	out := b.decommission.DescribeBlockers(r)
+	if reason := b.health.Reason(r.ID); reason != "" {
+		out = append(out, "repair (degraded: "+reason+")")
+	}
+	if why := b.unseen(r.ID); why != "" {
+		out = append(out, why)
+	}
+	return out
+}
+
+func (b *Broker) storageState() admin.State {
+	monitored := b.front.opened.Load()
+	if monitored && b.health.DiskHung() { // before anything touches the disk
+		return admin.State{Name: stateHung}
+	}
+	s := admin.State{Name: stateServing}
+	s.DiskFree, s.DiskTotal = b.disk()
+	switch {
+	case b.store.Failed() != nil:
+		s.Name = stateFailed
+	case b.diskFull(), b.raftFull.Load():
+		s.Name = stateFull
+	case monitored && b.health.Reason(b.self) != "":
+		s.Name = stateDegraded
+	}
+	return s
+}
+
+// coordinated counts the topics of the groups that this broker leads.
+func coordinated(groups []controlplane.VnodeStatus) (n int) {
+	for _, v := range groups {
+		if v.Leader {
+			n += v.Topics
+		}
+	}
+	return n
+}
+
+func (b *Broker) topicName(id storage.TopicUID) (string, bool) {
+	t, ok := b.cp.CachedTopicByUID(id)
+	if !ok {
+		return "", false
+	}
+	return t.Name, true
+}
+
+func (b *Broker) groupLags() []telemetry.GroupLag {
+	all := b.groups.Lags()
+	out := make([]telemetry.GroupLag, len(all))
+	for i, l := range all {
+		out[i] = telemetry.GroupLag(l)
+	}
+	return out
+}
+
+func (b *Broker) disk() (free, total uint64) {
+	free, total, err := b.fs.Space(".")
+	if err != nil {
+		b.log.Warn("cannot tell the free space", "error", err)
+	}
+	return free, total
+}
+
+// anyFull reports whether one of this broker's disks was full when it was last looked at: that of the data folder, or that of the Raft log.
+func (b *Broker) anyFull() bool { return b.raftFull.Load() || b.store.DiskFull() }
+
+// diskFull looks now: who asks has just met it, perhaps.
+func (b *Broker) diskFull() bool {
+	b.store.CheckSpace()
+	return b.store.DiskFull()
+}

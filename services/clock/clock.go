@@ -1,0 +1,123 @@
+// Package clock decides whether the broker's wall clock can be trusted. Retention and other expiry are suspended while it cannot, because a wrong clock would delete data early.
+//
+// A broker compares its clock with those of its peers. A single broker compares it with the monotonic clock, and with the time that it last saved in the data directory. The package starts no goroutines.
+package clock
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/datadir"
+	"github.com/malachilog/malachi/tiering"
+)
+
+// Deps are the collaborators of a Guard.
+type Deps struct {
+	Dir *datadir.Dir
+	// Brokers returns the number of brokers in the cluster.
+	Brokers func() int
+	// Skews returns the clock offset of each peer for which it is known.
+	Skews func() []time.Duration
+	// ShiftTimes corrects the retention timestamps up to until for a forward jump of the clock.
+	ShiftTimes func(ctx context.Context, until storage.Time, by time.Duration) error
+	Logger     *slog.Logger
+}
+
+// Guard watches the wall clock. Fault is safe for concurrent use; the other methods must be called from one goroutine.
+type Guard struct {
+	deps   Deps
+	warned bool // about the current backward step
+
+	mu       sync.Mutex
+	baseline baseline
+}
+
+// NewGuard returns a guard that measures jumps from now on.
+func NewGuard(deps Deps) *Guard {
+	return &Guard{deps: deps, baseline: baseline{start: time.Now(), last: deps.Dir.Marker().Time}}
+}
+
+// baseline is what the broker remembers to tell whether its clock may be trusted.
+type baseline struct {
+	start time.Time    // with its monotonic reading
+	last  storage.Time // of the process before this one
+}
+
+// jump is by how much the clock was set since the start, or the broker was off before it, and what it told last before that. 0: not worth a word.
+func (c baseline) jump(now time.Time) (until storage.Time, by time.Duration) {
+	if by = c.stepped(now); by.Abs() > tiering.MaxSkew {
+		return storage.Time(now.Add(-by).UnixNano()), by
+	}
+	if away := time.Duration(storage.Time(c.start.UnixNano()) - c.last); c.last > 0 && away.Abs() > tiering.MaxSkew {
+		return c.last, away
+	}
+	return 0, 0
+}
+
+// stepped is by how much the clock was set since the start.
+func (c baseline) stepped(now time.Time) time.Duration {
+	return now.Round(0).Sub(c.start.Round(0)) - now.Sub(c.start)
+}
+
+// Fault says why nothing may be expired or deleted by this broker's clock, or nothing.
+func (g *Guard) Fault() string {
+	g.mu.Lock()
+	at := g.baseline
+	g.mu.Unlock()
+	_, jumped := at.jump(time.Now())
+	v := tiering.ClockView{Brokers: g.deps.Brokers(), Jumped: jumped}
+	for _, skew := range g.deps.Skews() {
+		if skew.Abs() <= tiering.MaxSkew {
+			v.Near++
+		} else {
+			v.Far++
+		}
+	}
+	return tiering.ClockFault(v)
+}
+
+// CompensateJump makes good what a jump of the clock did to the times of records, where no other broker has a clock to compare with: see retention.Service.Jumped. A clock that was set
+// back needs nothing here: times to come are corrected like those of any wrong clock.
+func (g *Guard) CompensateJump(ctx context.Context) error {
+	g.mu.Lock()
+	at := g.baseline
+	g.mu.Unlock()
+	now := time.Now()
+	until, by := at.jump(now)
+	if g.deps.Brokers() != 1 || by == 0 {
+		return nil
+	}
+	if by > 0 {
+		if err := g.deps.ShiftTimes(ctx, until, by); err != nil {
+			return err
+		}
+	}
+	g.deps.Logger.InfoContext(ctx, "the clock has jumped, or the broker was off: records age as if it had not", "by", by.Round(time.Second))
+	g.mu.Lock()
+	g.baseline = baseline{start: now}
+	g.mu.Unlock()
+	return g.SaveTime()
+}
+
+// WarnIfSteppedBack tells once that the clock was set back: the Raft transport tries a broker that it once could not reach again only when the clock has caught up with the time of that.
+func (g *Guard) WarnIfSteppedBack() {
+	g.mu.Lock()
+	by := -g.baseline.stepped(time.Now())
+	g.mu.Unlock()
+	if by > tiering.MaxSkew && !g.warned && g.deps.Brokers() > 1 {
+		g.deps.Logger.Warn("the clock was set back: brokers that were unreachable once may stay so for as long; restart this broker", "by", by.Round(time.Second))
+	}
+	g.warned = by > tiering.MaxSkew
+}
+
+// SaveTime keeps the time in the folder, for the next start to compare with.
+func (g *Guard) SaveTime() error {
+	if g.Fault() != "" {
+		return nil
+	}
+	_, err := g.deps.Dir.Update(func(m *datadir.Marker) { m.Time = storage.Time(time.Now().UnixNano()) })
+	return err
+}

@@ -1,0 +1,114 @@
+package decommission
+
+import (
+	"slices"
+
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/placement"
+	"github.com/malachilog/malachi/storage"
+)
+
+// blockers is what keeps a drain or decommission from completing, according to the cached metadata.
+type blockers struct {
+	open, sealed   int                // segments with a replica on the broker
+	unplaceable    int                // those of them that no other broker can take
+	offlineHolders []storage.BrokerID // offline brokers with other replicas of the sealed segments
+	raftGroups     int                // groups in which the broker is a voter
+	raftWaits      map[string]int     // those groups, counted by what their membership change is waiting for
+}
+
+func (b blockers) isEmpty() bool { return b.open+b.sealed+b.unplaceable+b.raftGroups == 0 }
+
+// findBlockers returns the blockers of a broker. Only open segments block a drain.
+func (s *Service) findBlockers(b root.Broker) (out blockers) {
+	if b.State == root.BrokerActive {
+		return out
+	}
+	brokers := s.deps.Brokers()
+	for _, v := range s.deps.ControlPlane.Vnodes() {
+		topics := s.deps.ControlPlane.CachedTopics(v)
+		open, sealed := countReplicas(b.ID, topics)
+		out.open += open
+		out.sealed += sealed
+		out.unplaceable += countUnplaceable(b.ID, topics, brokers, s.replicationFactorOf)
+	}
+	if b.State == root.BrokerDraining {
+		return blockers{open: out.open}
+	}
+	if out.sealed > 0 {
+		out.offlineHolders = s.findOfflineHolders(b.ID, brokers)
+	}
+	out.raftWaits = map[string]int{}
+	for _, g := range s.deps.ControlPlane.Groups() {
+		if slices.Contains(g.Voters, b.ID) {
+			out.raftGroups++
+			out.raftWaits[g.Waits]++
+		}
+	}
+	return out
+}
+
+// findOfflineHolders are the brokers that are away and hold copies of segments of which a broker that leaves has one, too: until theirs are there, or given up, it keeps
+// its own.
+func (s *Service) findOfflineHolders(id storage.BrokerID, brokers []placement.Broker) (out []storage.BrokerID) {
+	for _, o := range brokers {
+		if o.ID == id || !o.Absent {
+			continue
+		}
+		both := func(t *metadata.Topic) bool {
+			return slices.ContainsFunc(t.Ranges(), func(rng *metadata.Range) bool {
+				return slices.ContainsFunc(rng.Closed, func(seg *metadata.Segment) bool {
+					return seg.HasData() && slices.Contains(seg.Replicas, id) && slices.Contains(seg.Replicas, o.ID)
+				})
+			})
+		}
+		if slices.ContainsFunc(s.deps.ControlPlane.Vnodes(), func(v uint32) bool { return slices.ContainsFunc(s.deps.ControlPlane.CachedTopics(v), both) }) {
+			out = append(out, o.ID)
+		}
+	}
+	return out
+}
+
+// replicationFactorOf is how many copies the policy of a topic asks for; 0: it does not exist.
+func (s *Service) replicationFactorOf(t *metadata.Topic) int {
+	policy, resolved := s.deps.ControlPlane.CachedPolicyOf(t)
+	if !resolved {
+		return 0
+	}
+	return policy.ReplicationFactor
+}
+
+// countUnplaceable counts the segments with a copy on a broker for which the other brokers that can hold one are too few: the copy stays until that changes. An
+// open one is closed before it leaves, and then is as the others.
+func countUnplaceable(id storage.BrokerID, topics []*metadata.Topic, brokers []placement.Broker, copies func(*metadata.Topic) int) (n int) {
+	able := 0
+	for _, b := range brokers {
+		if b.ID != id && b.Fit() {
+			able++
+		}
+	}
+	for _, t := range topics {
+		for _, rng := range t.Ranges() {
+			if rng.Open != nil && slices.Contains(rng.Open.Replicas, id) && copies(t) > able {
+				n++
+			}
+			for _, seg := range rng.Closed {
+				if seg.HasData() && slices.Contains(seg.Replicas, id) && seg.WantedCopies(copies(t)) > able {
+					n++
+				}
+			}
+		}
+	}
+	return n
+}
+
+// countReplicas counts open segments with a replica on a broker, and closed ones with a copy there.
+func countReplicas(id storage.BrokerID, topics []*metadata.Topic) (open, closed int) {
+	for _, t := range topics {
+		o, c := controlplane.Held(t, id)
+		open, closed = open+o, closed+c
+	}
+	return open, closed
+}

@@ -1,0 +1,137 @@
+// Package ops serves the operations port: liveness, startup and readiness probes, metrics, profiles and a status page.
+//
+// The port responds from the beginning of startup, and uses only local state, so it also works without a quorum. The package starts no goroutines.
+package ops
+
+import (
+	"log/slog"
+	"net"
+	"net/http"
+	"net/http/pprof"
+	"time"
+
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/transport"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/rangelog"
+)
+
+// Config holds the settings of a Server.
+type Config struct {
+	// Profiling serves profiles to remote callers, not only to those on loopback.
+	Profiling bool
+}
+
+// Deps are the collaborators that exist from the beginning of startup.
+type Deps struct {
+	Metrics http.Handler
+	// Starting returns the current startup step as an error, or nil once startup is complete.
+	Starting func() error
+	Logger   *slog.Logger
+}
+
+// ControlPlane reads the cached metadata.
+type ControlPlane interface {
+	Status() controlplane.Status
+	CachedState() *root.State
+	Vnodes() []uint32
+	CachedTopics(vnode uint32) []*metadata.Topic
+}
+
+// Health reports degraded brokers. See health.Monitor.
+type Health interface {
+	DiskHung() bool
+	Reason(storage.BrokerID) string
+}
+
+// Presence reports offline brokers. See membership.Presence.
+type Presence interface {
+	Absent(storage.BrokerID) time.Duration
+	Blind() bool
+}
+
+// Rate is a throughput per second.
+type Rate struct{ Records, Bytes float64 }
+
+// Broker is the state of a broker that has completed startup.
+type Broker struct {
+	ID      storage.BrokerID
+	Version string
+	API     string // base URL
+	Scheme  string // of the operations ports
+	RaftDir string
+
+	ControlPlane ControlPlane
+	Health       Health
+	Presence     Presence
+	Store        *rangelog.Store
+
+	Running     func() bool                                 // false before Run and during shutdown
+	RaftFull    func() bool                                 // the disk of the Raft log is full
+	Settled     func() bool                                 // the replicas found at startup have been checked
+	GossipFault func() string                               // empty if gossip works
+	DiskSpace   func() (free, total uint64)                 // in bytes
+	Blocked     func(storage.RangeID) string                // why a range accepts no writes, or empty
+	Flow        func(storage.TopicUID) (written, read Rate) // the zero uid selects all topics
+}
+
+// Server handles the operations port. It is safe for concurrent use.
+type Server struct {
+	cfg    Config
+	deps   Deps
+	broker Broker // read only after Starting has returned nil
+}
+
+// New returns a server. It does no I/O.
+func New(cfg Config, deps Deps) *Server { return &Server{cfg: cfg, deps: deps} }
+
+// Attach supplies the state of the broker. Call it once, before Deps.Starting first returns nil.
+func (s *Server) Attach(b Broker) { s.broker = b }
+
+// Handler serves the operations port.
+func (s *Server) Handler() http.Handler {
+	mux := http.NewServeMux()
+	answer := func(check func() error, note func() string) http.HandlerFunc {
+		return func(w http.ResponseWriter, r *http.Request) {
+			if err := check(); err != nil {
+				http.Error(w, err.Error(), http.StatusServiceUnavailable)
+				return
+			}
+			text := "ok\n"
+			if more := note(); more != "" {
+				text += more + "\n"
+			}
+			if _, err := w.Write([]byte(text)); err != nil {
+				s.deps.Logger.DebugContext(r.Context(), "health answer not sent", "error", err)
+			}
+		}
+	}
+	nothing := func() string { return "" }
+	mux.HandleFunc("GET /{$}", s.page)
+	mux.Handle("GET /livez", answer(func() error { return nil }, nothing)) // a failed disk or a lost quorum is no reason to be killed
+	mux.Handle("GET /startupz", answer(s.startedUp, nothing))
+	mux.Handle("GET /readyz", answer(s.ReadyForReads, s.faults))
+	mux.Handle("GET /metrics", s.deps.Metrics)
+	profiles := http.NewServeMux()
+	profiles.HandleFunc("/debug/pprof/", pprof.Index)
+	profiles.HandleFunc("/debug/pprof/cmdline", pprof.Cmdline)
+	profiles.HandleFunc("/debug/pprof/profile", pprof.Profile)
+	profiles.HandleFunc("/debug/pprof/symbol", pprof.Symbol)
+	profiles.HandleFunc("/debug/pprof/trace", pprof.Trace)
+	mux.Handle("/debug/pprof/", s.ownMachine(profiles))
+	return mux
+}
+
+// ownMachine keeps callers of other machines from what shows a broker's memory and takes its time, unless the configuration lets them.
+func (s *Server) ownMachine(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		host, _, err := net.SplitHostPort(r.RemoteAddr)
+		if !s.cfg.Profiling && (err != nil || !transport.IsLoopback(host)) {
+			http.Error(w, "profiles are for callers of this machine; profiling: true serves them to others", http.StatusForbidden)
+			return
+		}
+		next.ServeHTTP(w, r)
+	})
+}

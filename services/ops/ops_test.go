@@ -1,0 +1,27 @@
+package ops
+
+import (
+	"net/http"
+	"net/http/httptest"
+	"testing"
+)
+
+// TestProfilesAreForThisMachine: they show what is in memory, so others get them only where the configuration says so.
+func TestProfilesAreForThisMachine(t *testing.T) {
+	for _, c := range []struct {
+		from string
+		all  bool
+		want int
+	}{
+		{"127.0.0.1:1", false, http.StatusOK}, {"[::1]:1", false, http.StatusOK}, {"192.0.2.1:1", false, http.StatusForbidden}, {"192.0.2.1:1", true, http.StatusOK},
+	} {
+		s := &Server{cfg: Config{Profiling: c.all}}
+		r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/debug/pprof/cmdline", nil)
+		r.RemoteAddr = c.from
+		w := httptest.NewRecorder()
+		s.ownMachine(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})).ServeHTTP(w, r)
+		if w.Code != c.want {
+			t.Errorf("%+v: %d", c, w.Code)
+		}
+	}
+}
