@@ -82,3 +82,16 @@ func TestWorkTimeoutCountsOneRecord(t *testing.T) {
 	}
 	expectStep(t, s, atSecond(25), Rejoin)
 }
+
+func TestRevocationInCommitResponseTriggersFlush(t *testing.T) {
+	s := startPage(Config{Manual: true, CanFlush: true})
+	s.Acknowledge()
+	s.MarkDelivered(Item{End: 2})
+	s.EndDelivery(Finished)
+	now := atSecond(20)
+	expectStep(t, s, now, Commit)
+	req := s.BuildRequest()
+	s.Renew(now, 30*second, Assignment{Version: 2, Generation: 2, Revoked: true})
+	s.EndCommit(now, req, nil)
+	expectStep(t, s, now, Flush)
+}

@@ -122,7 +122,10 @@ func (s *State) EndCommit(now Clock, req Request, err error) {
 		return
 	}
 	s.committed = max(s.committed, req.serial)
+	// The response may have announced a rebalance that needs a further flush.
+	stillUrgent := s.urgent && s.unflushed
 	s.postponeCommit(now, s.cfg.CommitEvery)
+	s.urgent = stillUrgent
 }
 
 func (s *State) postponeCommit(now Clock, delay storage.Time) {
