@@ -17,6 +17,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"runtime/pprof"
 	"slices"
 	"sync"
 	"testing"
@@ -293,6 +294,7 @@ func within(t *testing.T, d time.Duration, ok func() bool, why func() string) {
 	for !ok() {
 		select {
 		case <-deadline:
+			_ = pprof.Lookup("goroutine").WriteTo(t.Output(), 1)
 			t.Fatalf("it did not happen within %v: %s", d, why())
 		case <-tick.C:
 		}

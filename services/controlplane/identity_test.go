@@ -418,3 +418,19 @@ func TestLibrarysRecordCutOff(t *testing.T) {
 		_ = c.Close()
 	}
 }
+
+func TestTruncatedHostIDIsRewritten(t *testing.T) {
+	n := newNode(t)
+	c := n.start()
+	n.create(c, "orders")
+	for _, size := range []int64{0, 8} {
+		_ = c.Close()
+		if err := os.Truncate(filepath.Join(n.cfg.Dir, "NODEHOST.ID"), size); err != nil {
+			t.Fatal(err)
+		}
+		c = n.start()
+		if _, ok := c.CachedTopic("orders"); !ok {
+			t.Fatalf("the topic is missing after truncation to %d bytes", size)
+		}
+	}
+}

@@ -29,7 +29,11 @@ const (
 	numbersFile  = "REPLICAS"      // "group G number N\n" a line: replicas that came after the generation
 	lockFile     = "LOCK.malachi"  // held while the folder is open
 	statusFile   = "dragonboat.ds" // the library's record of what it was opened with
+	hostIDFile   = "NODEHOST.ID"   // dragonboat's copy of the broker ID
 )
+
+// sumBytes is the length of the checksum at the start of statusFile and hostIDFile.
+const sumBytes = 8
 
 // InspectFolder reports whether the folder has never been used. It writes nothing. storage.ErrNewerFormat: a higher level than
 // understood was met here; storage.ErrFolderRefused: it belongs to another broker or cluster.
@@ -243,6 +247,19 @@ func adoptHostname(dir string, id Identity) error {
 	return dropHostname(filepath.Join(dir, statusFile))
 }
 
+// removeTruncatedHostID deletes dragonboat's host ID file if a crash interrupted its creation. Dragonboat writes the checksum and then the ID in place, and panics if either is missing. IdentityFile has already established who owns the directory.
+func removeTruncatedHostID(dir string) error {
+	path := filepath.Join(dir, hostIDFile)
+	info, err := os.Stat(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil || info.Size() > sumBytes {
+		return err
+	}
+	return os.Remove(path)
+}
+
 // deployment is the cluster's number in the library.
 func (id Identity) deployment() uint64 { return max(1, binary.LittleEndian.Uint64(id.Cluster[:8])) }
 
@@ -258,7 +275,6 @@ func dropHostname(path string) error {
 	if err != nil {
 		return fmt.Errorf("adopt the raft folder: %w", err)
 	}
-	const sumBytes = 8
 	var status raftpb.RaftDataStatus
 	if len(b) < sumBytes || !bytes.Equal(b[:sumBytes], statusSum(b[sumBytes:])) || status.Unmarshal(b[sumBytes:]) != nil {
 		// The library writes it in place, so a kill of the first start leaves it cut off. It only repeats what the folder was opened with: without it the library

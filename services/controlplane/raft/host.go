@@ -100,6 +100,9 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 	if err := adoptHostname(cfg.Dir, id); err != nil {
 		return nil, err
 	}
+	if err := removeTruncatedHostID(cfg.Dir); err != nil {
+		return nil, fmt.Errorf("open the Raft directory: %w", err)
+	}
 	if h.Hostname, err = os.Hostname(); err != nil {
 		return nil, fmt.Errorf("open the raft folder: %w", err)
 	}
