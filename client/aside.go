@@ -9,13 +9,13 @@ import (
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// asidePages bounds how many pages of a topic's ranges are read to find out whether the group has moved on.
-const asidePages = 100
+// maxRangePages bounds how many pages of a topic's ranges are read to find out whether the group has moved on.
+const maxRangePages = 100
 
-// beginAnew goes back to what is committed, because others have waited for a session until this program commits. That is enough where a range is to go to another member.
+// abandonUncommitted goes back to what is committed, because others have waited for a session until this program commits. That is enough where a range is to go to another member.
 // Not so after a merge: the new range has one reader, who must have worked off both halves, and two members that wait for more records before they commit get none.
 // Then one of them leaves its half to the other one until the group has come past it.
-func (m *Member) beginAnew(ctx context.Context, current *membership) {
+func (m *Member) abandonUncommitted(ctx context.Context, current *membership) {
 	m.rewindPosition(current)
 	if m.commits != m.stalledAt {
 		m.stalledAt, m.stalls = m.commits, 0
@@ -30,14 +30,14 @@ func (m *Member) beginAnew(ctx context.Context, current *membership) {
 		case <-time.After(m.cfg.Session/8 + rand.N(m.cfg.Session/8)):
 		case <-ctx.Done():
 		}
-		if m.past(ctx) {
+		if m.hasGroupPassedMerge(ctx) {
 			return
 		}
 	}
 }
 
-// past reports whether the group has nothing more to do in ranges that others have followed, or nobody who does it.
-func (m *Member) past(ctx context.Context) bool {
+// hasGroupPassedMerge reports whether the group has nothing more to do in ranges that others have followed, or nobody who does it.
+func (m *Member) hasGroupPassedMerge(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, m.client.cfg.RequestTimeout)
 	defer cancel()
 	g, err := m.describeGroup(ctx)
@@ -48,7 +48,7 @@ func (m *Member) past(ctx context.Context) bool {
 		return true
 	}
 	req := &malachiv1.DescribeTopicRequest{Name: m.reader.topic, Page: &malachiv1.PageRequest{PageSize: 1000}}
-	for range asidePages {
+	for range maxRangePages {
 		t, err := m.client.admin.DescribeTopic(ctx, req)
 		if err != nil {
 			return false

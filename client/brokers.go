@@ -27,14 +27,14 @@ type ServerChange struct {
 const (
 	// maxBrokers bounds how many brokers a client knows beside those of its configuration.
 	maxBrokers = 256
-	// minRest and maxRest bound how long a broker that does not answer is left alone before it is asked whether it is back.
-	minRest, maxRest = 500 * time.Millisecond, time.Minute
-	// isolatedRest is how long other brokers are preferred to one that cannot reach the metadata.
-	isolatedRest = 3 * time.Second
-	// forgetAfter is how many times in a row a broker that others have named may fail to answer before it is forgotten.
-	forgetAfter = 12
-	// askTimeout bounds the question whether a broker is back.
-	askTimeout = 5 * time.Second
+	// minProbeDelay and maxProbeDelay bound how long a broker that does not answer is left alone before it is asked whether it is back.
+	minProbeDelay, maxProbeDelay = 500 * time.Millisecond, time.Minute
+	// isolatedPenalty is how long other brokers are preferred to one that cannot reach the metadata.
+	isolatedPenalty = 3 * time.Second
+	// maxFailedProbes is how many times in a row a broker that others have named may fail to answer before it is forgotten.
+	maxFailedProbes = 12
+	// probeTimeout bounds the question whether a broker is back.
+	probeTimeout = 5 * time.Second
 	// pingTimeout bounds the check of a broker before a read fails over to it.
 	pingTimeout = 2 * time.Second
 )
@@ -48,22 +48,22 @@ type server struct {
 	groups  malachiv1connect.GroupServiceClient
 
 	// Guarded by brokers.mu.
-	failures int       // in a row; above 0 calls go to others
-	told     bool      // the program knows that it does not answer
-	refuses  time.Time // until then it is taken to refuse calls
-	askAt    time.Time // when to ask whether it is back
-	asking   bool
+	failures     int       // in a row; above 0 calls go to others
+	reportedDown bool      // the program knows that it does not answer
+	avoidUntil   time.Time // until then it is taken to refuse calls
+	nextProbe    time.Time // when to ask whether it is back
+	probing      bool
 }
 
 // brokers are those that a client may call: the ones of its configuration, then those that brokers have named. A broker that does not answer gets no call
 // that somebody waits for, as long as there is another one, until it has answered a question of the client's own.
 type brokers struct {
-	dial   func(base string) *server
-	run    func(func(context.Context)) // in the background
-	tell   func(ServerChange)
-	pin    *clusterPin
-	fixed  bool // only the configured brokers are used
-	secure bool // some URL of the configuration says https: the client goes nowhere else
+	dial     func(base string) *server
+	run      func(func(context.Context)) // in the background
+	onChange func(ServerChange)
+	pin      *clusterPin
+	fixed    bool // only the configured brokers are used
+	secure   bool // some URL of the configuration says https: the client goes nowhere else
 
 	mu         sync.Mutex
 	all        []*server
@@ -90,7 +90,7 @@ func (b *brokers) pickAfter(ctx context.Context, failed *server) *server {
 	if ctx.Err() != nil || !errors.Is(err, context.DeadlineExceeded) {
 		return s
 	}
-	b.silent(s, AsError("ping", err))
+	b.markUnreachable(s, AsError("ping", err))
 	return b.pick(0)
 }
 
@@ -110,12 +110,12 @@ func (b *brokers) pickLocked(n uint32) *server {
 			s := group[(uint64(n)+uint64(i))%uint64(len(group))]
 			switch {
 			case s.failures > 0:
-				b.askLocked(s)
-				if silent == nil || s.askAt.Before(silent.askAt) {
+				b.maybeProbeLocked(s)
+				if silent == nil || s.nextProbe.Before(silent.nextProbe) {
 					silent = s
 				}
-			case now.Before(s.refuses):
-				if refusing == nil || s.refuses.Before(refusing.refuses) {
+			case now.Before(s.avoidUntil):
+				if refusing == nil || s.avoidUntil.Before(refusing.avoidUntil) {
 					refusing = s
 				}
 			default:
@@ -129,33 +129,33 @@ func (b *brokers) pickLocked(n uint32) *server {
 	return silent
 }
 
-// at gives the broker of a base URL that another one has named; nil if it is none that the client may call, or does not answer.
-func (b *brokers) at(base string) *server {
+// findHealthy gives the broker of a base URL that another one has named; nil if it is none that the client may call, or does not answer.
+func (b *brokers) findHealthy(base string) *server {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	s := b.learnLocked(base)
+	s := b.findOrAddLocked(base)
 	if s == nil || s.failures > 0 {
 		if s != nil {
-			b.askLocked(s)
+			b.maybeProbeLocked(s)
 		}
 		return nil
 	}
-	if time.Now().Before(s.refuses) {
+	if time.Now().Before(s.avoidUntil) {
 		return nil
 	}
 	return s
 }
 
-// learn takes in the brokers that a broker has named.
-func (b *brokers) learn(bases []string) {
+// addDiscovered takes in the brokers that a broker has named.
+func (b *brokers) addDiscovered(bases []string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for _, base := range bases {
-		b.learnLocked(base)
+		b.findOrAddLocked(base)
 	}
 }
 
-func (b *brokers) learnLocked(base string) *server {
+func (b *brokers) findOrAddLocked(base string) *server {
 	plain := strings.HasPrefix(base, "http://")
 	if plain && b.secure || !plain && !strings.HasPrefix(base, "https://") {
 		return nil
@@ -173,50 +173,50 @@ func (b *brokers) learnLocked(base string) *server {
 	return s
 }
 
-// answered notes that a call has been answered.
-func (b *brokers) answered(s *server) {
+// markReachable notes that a call has been answered.
+func (b *brokers) markReachable(s *server) {
 	b.mu.Lock()
-	back := s.told
-	s.failures, s.told = 0, false
+	back := s.reportedDown
+	s.failures, s.reportedDown = 0, false
 	b.mu.Unlock()
-	if back && b.tell != nil {
-		b.tell(ServerChange{Server: s.base})
+	if back && b.onChange != nil {
+		b.onChange(ServerChange{Server: s.base})
 	}
 }
 
-// failed notes why a call to a broker failed. One that says that it cannot serve may still do for other calls: they go to others for a moment.
-func (b *brokers) failed(s *server, e *Error) {
+// recordFailure notes why a call to a broker failed. One that says that it cannot serve may still do for other calls: they go to others for a moment.
+func (b *brokers) recordFailure(s *server, e *Error) {
 	if e.local {
-		b.silent(s, e)
+		b.markUnreachable(s, e)
 	} else if e.Code == connect.CodeUnavailable {
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		s.refuses = time.Now().Add(minRest)
+		s.avoidUntil = time.Now().Add(minProbeDelay)
 		if e.Reason == malachiv1.Reason_UNAVAILABLE {
-			s.refuses = time.Now().Add(isolatedRest)
+			s.avoidUntil = time.Now().Add(isolatedPenalty)
 		}
 	}
 }
 
-// silent notes that a broker did not answer.
-func (b *brokers) silent(s *server, e *Error) {
+// markUnreachable notes that a broker did not answer.
+func (b *brokers) markUnreachable(s *server, e *Error) {
 	b.mu.Lock()
-	if s.failures > 0 && time.Now().Before(s.askAt) { // one of several calls that were under way
+	if s.failures > 0 && time.Now().Before(s.nextProbe) { // one of several calls that were under way
 		b.mu.Unlock()
 		return
 	}
 	s.failures++
-	b.restLocked(s)
-	told := s.told
-	s.told = true
+	b.scheduleProbeLocked(s)
+	reported := s.reportedDown
+	s.reportedDown = true
 	next := b.pickLocked(0)
 	b.mu.Unlock()
-	if !told && b.tell != nil {
+	if !reported && b.onChange != nil {
 		change := ServerChange{Server: s.base, Err: e}
 		if next != s {
 			change.Next = next.base
 		}
-		b.tell(change)
+		b.onChange(change)
 	}
 }
 
@@ -227,36 +227,36 @@ func (b *brokers) close() {
 	b.closed = true
 }
 
-// restLocked leaves s alone for a while, which grows with its failures.
-func (b *brokers) restLocked(s *server) {
-	s.askAt = time.Now().Add(min(minRest<<min(s.failures-1, 10), maxRest))
+// scheduleProbeLocked leaves s alone for a while, which grows with its failures.
+func (b *brokers) scheduleProbeLocked(s *server) {
+	s.nextProbe = time.Now().Add(min(minProbeDelay<<min(s.failures-1, 10), maxProbeDelay))
 }
 
-// askLocked asks a broker that has rested whether it is back.
-func (b *brokers) askLocked(s *server) {
-	if s.asking || b.closed || time.Now().Before(s.askAt) {
+// maybeProbeLocked asks a broker that has rested whether it is back.
+func (b *brokers) maybeProbeLocked(s *server) {
+	if s.probing || b.closed || time.Now().Before(s.nextProbe) {
 		return
 	}
-	s.asking = true
+	s.probing = true
 	b.run(func(ctx context.Context) {
-		ctx, cancel := context.WithTimeout(ctx, askTimeout)
+		ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 		defer cancel()
-		err := s.ping(ctx, askTimeout)
+		err := s.ping(ctx, probeTimeout)
 		ce, ok := errors.AsType[*connect.Error](err)
 		back := err == nil || ok && ce.IsRemote() && ce.Code() != connect.CodeUnavailable // it says that this is no topic
 		if wrong, ok := errors.AsType[*wrongClusterError](err); ok && b.mayBeRestored(s) {
 			back = b.pin.followRestore(ctx, s, wrong.got)
 		}
 		if back {
-			b.answered(s)
+			b.markReachable(s)
 		}
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		s.asking = false
+		s.probing = false
 		if !back {
 			s.failures++
-			b.restLocked(s)
-			b.forgetLocked(s)
+			b.scheduleProbeLocked(s)
+			b.maybeRemoveLocked(s)
 		}
 	})
 }
@@ -269,9 +269,9 @@ func (b *brokers) mayBeRestored(s *server) bool {
 	return slices.Contains(b.all[:b.configured], s) && !slices.ContainsFunc(b.all, func(o *server) bool { return o.failures == 0 })
 }
 
-// forgetLocked drops a broker that has not answered for long, unless the configuration names it.
-func (b *brokers) forgetLocked(s *server) {
-	if s.failures < forgetAfter {
+// maybeRemoveLocked drops a broker that has not answered for long, unless the configuration names it.
+func (b *brokers) maybeRemoveLocked(s *server) {
+	if s.failures < maxFailedProbes {
 		return
 	}
 	for i := b.configured; i < len(b.all); i++ {
@@ -282,21 +282,21 @@ func (b *brokers) forgetLocked(s *server) {
 	}
 }
 
-// whoAnswers is a transport that begins each call with a broker that answers.
-type whoAnswers struct{ *brokers }
+// failoverTransport is a transport that begins each call with a broker that answers.
+type failoverTransport struct{ *brokers }
 
 // NewClientStream implements connect.Transport.
-func (w whoAnswers) NewClientStream(ctx context.Context, spec connect.Spec) (connect.ClientStream, error) {
+func (w failoverTransport) NewClientStream(ctx context.Context, spec connect.Spec) (connect.ClientStream, error) {
 	s := w.pick(0)
 	stream, err := s.conn.NewClientStream(ctx, spec)
 	if err != nil {
 		return nil, err
 	}
-	return &watched{stream, w.brokers, s, time.Now()}, nil
+	return &monitoredStream{stream, w.brokers, s, time.Now()}, nil
 }
 
-// watched notes how a call ends.
-type watched struct {
+// monitoredStream notes how a call ends.
+type monitoredStream struct {
 	connect.ClientStream
 	brokers *brokers
 	server  *server
@@ -304,32 +304,32 @@ type watched struct {
 }
 
 // Send implements connect.ClientStream.
-func (w *watched) Send(msg any) error { return w.note(w.ClientStream.Send(msg)) }
+func (w *monitoredStream) Send(msg any) error { return w.recordResult(w.ClientStream.Send(msg)) }
 
 // Receive implements connect.ClientStream.
-func (w *watched) Receive(msg any) error {
+func (w *monitoredStream) Receive(msg any) error {
 	err := w.ClientStream.Receive(msg)
 	if status, ok := msg.(*malachiv1.GetClusterStatusResponse); ok && err == nil {
 		scheme, _, _ := strings.Cut(w.server.base, "://")
 		for _, b := range status.GetBrokers() {
 			if address := b.GetAddresses()["api"]; address != "" {
-				w.brokers.learn([]string{scheme + "://" + address})
+				w.brokers.addDiscovered([]string{scheme + "://" + address})
 			}
 		}
 	}
-	return w.note(err)
+	return w.recordResult(err)
 }
 
 // hungAfter is how long a call must have waited in vain before its caller's deadline says something about the server.
 const hungAfter = time.Second
 
-// note tells the brokers of a call that did not reach its server, or got no answer.
-func (w *watched) note(err error) error {
+// recordResult tells the brokers of a call that did not reach its server, or got no answer.
+func (w *monitoredStream) recordResult(err error) error {
 	if err == nil || errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) && time.Since(w.began) < hungAfter {
 		return err
 	}
 	if e := AsError("call", err); e.Temporary() {
-		w.brokers.failed(w.server, e)
+		w.brokers.recordFailure(w.server, e)
 	}
 	return err
 }

@@ -106,8 +106,8 @@ func TestNoBrokerWithoutTLS(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c.brokers.learn([]string{"http://b:1", "https://c:1", "ftp://d:1"})
-	if c.brokers.at("http://b:1") != nil || c.brokers.at("https://c:1") == nil || len(c.brokers.all) != 2 {
+	c.brokers.addDiscovered([]string{"http://b:1", "https://c:1", "ftp://d:1"})
+	if c.brokers.findHealthy("http://b:1") != nil || c.brokers.findHealthy("https://c:1") == nil || len(c.brokers.all) != 2 {
 		t.Errorf("%d brokers are known", len(c.brokers.all))
 	}
 	if err := c.Close(t.Context()); err != nil {
@@ -162,11 +162,11 @@ func TestLossIsToldByDefault(t *testing.T) {
 	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
 	defer slog.SetDefault(before)
 	c := &Consumer{topic: "orders"}
-	c.tell(&malachiv1.Gap{Kind: malachiv1.Gap_TRIMMED})
+	c.reportGap(&malachiv1.Gap{Kind: malachiv1.Gap_TRIMMED})
 	if log.Len() > 0 {
 		t.Errorf("told of retention: %s", &log)
 	}
-	c.tell(&malachiv1.Gap{Kind: malachiv1.Gap_LOST, Range: "3"})
+	c.reportGap(&malachiv1.Gap{Kind: malachiv1.Gap_LOST, Range: "3"})
 	if !strings.Contains(log.String(), "topic=orders range=3") {
 		t.Errorf("told: %q", &log)
 	}

@@ -234,14 +234,14 @@ func New(cfg Config) (*Client, error) {
 	c := &Client{
 		cfg: cfg, codec: compression, abort: abort, close: func() {}, topics: map[string]*topic{},
 		bytes: semaphore.NewWeighted(int64(cfg.MaxBufferedBytes)), records: semaphore.NewWeighted(int64(cfg.MaxBufferedRecords)),
-		bufs: sync.Pool{New: func() any { return new(pending) }},
+		bufs: sync.Pool{New: func() any { return new(pendingBatch) }},
 	}
 	c.onClose = func(f func()) func() bool { return context.AfterFunc(ctx, f) }
 	c.start = func(run func(context.Context)) { c.lanes.Go(func() { run(ctx) }) }
 	hc := cfg.HTTPClient
 	if hc == nil {
-		t := ownTransport(cfg.TLS)
-		hc, c.close = &http.Client{Transport: codec.InOnePiece(securityTeller{t})}, t.CloseIdleConnections
+		t := newHTTPTransport(cfg.TLS)
+		hc, c.close = &http.Client{Transport: codec.InOnePiece(diagnosingTransport{t})}, t.CloseIdleConnections
 	}
 	options := []connecthttp.Option{
 		connecthttp.WithCodecs(codec.New(), connectproto.NewJSONCodec()),
@@ -255,7 +255,7 @@ func New(cfg Config) (*Client, error) {
 		return &server{base: base, conn: conn, produce: malachiv1connect.NewProduceServiceClient(callers), fetch: malachiv1connect.NewFetchServiceClient(callers),
 			groups: malachiv1connect.NewGroupServiceClient(callers)}
 	}
-	c.brokers = &brokers{dial: dial, run: c.start, tell: cfg.OnServerChange, pin: pin, fixed: cfg.DisableDiscovery}
+	c.brokers = &brokers{dial: dial, run: c.start, onChange: cfg.OnServerChange, pin: pin, fixed: cfg.DisableDiscovery}
 	for _, base := range cfg.Servers {
 		base = strings.TrimRight(cfg.baseURL(base), "/")
 		if scheme, rest, found := strings.Cut(base, "://"); found {
@@ -265,13 +265,13 @@ func New(cfg Config) (*Client, error) {
 		c.brokers.all = append(c.brokers.all, dial(base))
 	}
 	c.brokers.configured = len(cfg.Servers)
-	answering := connect.NewClient(whoAnswers{c.brokers})
+	answering := connect.NewClient(failoverTransport{c.brokers})
 	c.admin, c.groups = malachiv1connect.NewAdminServiceClient(answering), malachiv1connect.NewGroupServiceClient(answering)
 	return c, nil
 }
 
-// ownTransport speaks HTTP/1.1 only: for unary calls with large bodies it is about twice as fast as HTTP/2.
-func ownTransport(secure *tls.Config) *http.Transport {
+// newHTTPTransport speaks HTTP/1.1 only: for unary calls with large bodies it is about twice as fast as HTTP/2.
+func newHTTPTransport(secure *tls.Config) *http.Transport {
 	var t *http.Transport
 	if of, ok := http.DefaultTransport.(*http.Transport); ok {
 		t = of.Clone()
@@ -344,7 +344,7 @@ func (c *Client) topicFor(ctx context.Context, name string) (*topic, error) {
 		c.topics[name] = t
 		c.start(func(ctx context.Context) {
 			defer close(t.ready)
-			if t.err = t.open(ctx); t.err == nil {
+			if t.err = t.openLanes(ctx); t.err == nil {
 				return
 			}
 			if ctx.Err() != nil {

@@ -80,12 +80,12 @@ type Consumer struct {
 	cursor string                   // where the current page begins
 	end    string                   // where the iteration ends; empty: not known
 	// done is what was delivered beyond cursor, by this consumer or before its token was taken, and the batch in hand up to now.
-	done     progress
-	slice    storage.Slice
-	upTo     storage.Offset
-	open     bool      // slice and upTo hold
-	near     *server   // of the goroutine that fetches: whom it asks first; may be nil
-	failedAt time.Time // of that goroutine: when a broker last failed it
+	done      progress
+	slice     storage.Slice
+	upTo      storage.Offset
+	open      bool      // slice and upTo hold
+	preferred *server   // of the goroutine that fetches: whom it asks first; may be nil
+	failedAt  time.Time // of that goroutine: when a broker last failed it
 }
 
 // Consume prepares a consumer; it does no I/O. Errors wrap ErrInvalid or ErrTooLarge and tell every fault.
@@ -99,11 +99,11 @@ func (c *Client) Consume(topicName string, cfg ConsumeConfig) (*Consumer, error)
 	within("MaxRecords", int64(cfg.MaxRecords), 100_000)
 	within("MaxBytes", int64(cfg.MaxBytes), storage.MaxRequestBytes)
 	within("Wait in ms", cfg.Wait.Milliseconds(), 60_000)
-	start, cursor, done, err := cfg.From.place()
+	start, cursor, done, err := cfg.From.decode()
 	if err != nil {
 		errs = append(errs, fmt.Errorf("consume %s: %w", topicName, err))
 	}
-	if _, _, _, err := cfg.Until.place(); err != nil {
+	if _, _, _, err := cfg.Until.decode(); err != nil {
 		errs = append(errs, fmt.Errorf("consume %s: Until: %w", topicName, err))
 	}
 	if len(errs) > 0 {
@@ -148,7 +148,7 @@ func (c *Consumer) CursorAtPage() string { return c.cursor }
 // Cursor.
 func (c *Consumer) Records(ctx context.Context) iter.Seq2[Record, error] {
 	return func(yield func(Record, error) bool) {
-		c.settle()
+		c.saveBatchProgress()
 		if c.began.IsZero() {
 			c.began = time.Now()
 		}
@@ -159,13 +159,13 @@ func (c *Consumer) Records(ctx context.Context) iter.Seq2[Record, error] {
 		defer cancel(nil)
 		err := c.findEnd(ctx)
 		if err == nil {
-			err = c.begin(ctx, c.client.cfg.RequestTimeout)
+			err = c.resolveStart(ctx, c.client.cfg.RequestTimeout)
 		}
 		if err != nil {
 			yield(Record{}, err)
 			return
 		}
-		next := c.fetch(ctx, &fetching, c.cursor)
+		next := c.prefetchPage(ctx, &fetching, c.cursor)
 		for {
 			p := <-next
 			if p.err != nil {
@@ -174,22 +174,22 @@ func (c *Consumer) Records(ctx context.Context) iter.Seq2[Record, error] {
 			}
 			items := c.openPage(p.FetchResponse)
 			if c.cfg.ExitAtEnd && len(p.GetBatches()) == 0 && p.GetAtTail() {
-				c.turnPage(p.GetCursor())
+				c.advancePage(p.GetCursor())
 				c.end = "" // the next iteration has an end of its own
 				return
 			}
-			next = c.fetch(ctx, &fetching, p.GetCursor()) // while this page is read
+			next = c.prefetchPage(ctx, &fetching, p.GetCursor()) // while this page is read
 			if !c.deliverPage(ctx, items, yield) {
 				return
 			}
-			c.turnPage(p.GetCursor())
+			c.advancePage(p.GetCursor())
 		}
 	}
 }
 
-// begin turns the start position, or a place within a page, into a cursor. So every place after it has a token, and the server, which finds the gaps, knows what was
+// resolveStart turns the start position, or a place within a page, into a cursor. So every place after it has a token, and the server, which finds the gaps, knows what was
 // delivered before.
-func (c *Consumer) begin(ctx context.Context, attempt time.Duration) error {
+func (c *Consumer) resolveStart(ctx context.Context, attempt time.Duration) error {
 	if err := c.client.discoverBrokers(ctx, c.topic); err != nil {
 		return err
 	}
@@ -204,7 +204,7 @@ func (c *Consumer) begin(ctx context.Context, attempt time.Duration) error {
 		req.AllowStale = attempts > freshAttempts
 		r, err := s.fetch.GetCursor(ctx, req)
 		cursor = r.GetCursor()
-		c.client.brokers.learn(r.GetServers())
+		c.client.brokers.addDiscovered(r.GetServers())
 		return err
 	})
 	if err != nil {
@@ -229,7 +229,7 @@ func (c *Client) discoverBrokers(ctx context.Context, topic string) error {
 	if _, known := c.brokers.pin.topics.Load(topic); known {
 		return nil
 	}
-	_, err := c.routes(ctx, topic)
+	_, err := c.fetchRoutes(ctx, topic)
 	if e, ok := errors.AsType[*Error](err); ok && (e.local || e.Temporary()) {
 		return err
 	}
@@ -245,15 +245,15 @@ type page struct {
 	err error
 }
 
-// fetch gets the page at cursor in the background. The channel gets one page; its goroutine ends with ctx.
-func (c *Consumer) fetch(ctx context.Context, g *sync.WaitGroup, cursor string) <-chan page {
+// prefetchPage gets the page at cursor in the background. The channel gets one page; its goroutine ends with ctx.
+func (c *Consumer) prefetchPage(ctx context.Context, g *sync.WaitGroup, cursor string) <-chan page {
 	out := make(chan page, 1)
-	g.Go(func() { out <- c.page(ctx, cursor) })
+	g.Go(func() { out <- c.fetchPage(ctx, cursor) })
 	return out
 }
 
-// page gets one, at the end of the topic again and again.
-func (c *Consumer) page(ctx context.Context, cursor string) page {
+// fetchPage gets one, at the end of the topic again and again.
+func (c *Consumer) fetchPage(ctx context.Context, cursor string) page {
 	req := &malachiv1.FetchRequest{
 		Topic: c.topic, Cursor: cursor, MaxRecords: int32(c.cfg.MaxRecords), MaxBytes: int32(c.cfg.MaxBytes),
 		WaitMs: int32(c.cfg.Wait.Milliseconds()), Encoding: malachiv1.Encoding_RAW, FailOnGap: c.cfg.FailOnGap, WantAtTail: c.cfg.ExitAtEnd,
@@ -267,15 +267,15 @@ func (c *Consumer) page(ctx context.Context, cursor string) page {
 	for {
 		var resp *malachiv1.FetchResponse
 		limit := c.client.cfg.RequestTimeout + time.Duration(req.WaitMs)*time.Millisecond
-		err := c.client.retryFrom(ctx, c.near, "fetch", limit, func(ctx context.Context, s *server) (err error) {
-			c.near = s
+		err := c.client.retryFrom(ctx, c.preferred, "fetch", limit, func(ctx context.Context, s *server) (err error) {
+			c.preferred = s
 			if resp, err = s.fetch.Fetch(ctx, req); err != nil {
 				c.failedAt = time.Now()
 			}
 			return err
 		})
 		if resp.GetServer() != "" && time.Since(c.failedAt) > failoverHold {
-			c.near = c.client.brokers.at(resp.GetServer())
+			c.preferred = c.client.brokers.findHealthy(resp.GetServer())
 		}
 		switch {
 		case err != nil:
@@ -314,7 +314,7 @@ func (c *Client) retryFrom(ctx context.Context, first *server, op string, limit 
 		err := f(call, s)
 		cancel()
 		if err == nil {
-			c.brokers.answered(s)
+			c.brokers.markReachable(s)
 			return nil
 		}
 		if ctx.Err() != nil {
@@ -325,7 +325,7 @@ func (c *Client) retryFrom(ctx context.Context, first *server, op string, limit 
 		if !e.Temporary() {
 			return e
 		}
-		c.brokers.failed(s, e)
+		c.brokers.recordFailure(s, e)
 		s = c.brokers.pickAfter(ctx, s) // before the backoff, which may outlast the failed broker's penalty
 		if !pause.wait(ctx, e.RetryDelay, deadline) {
 			if ctx.Err() != nil {
@@ -336,7 +336,7 @@ func (c *Client) retryFrom(ctx context.Context, first *server, op string, limit 
 	}
 }
 
-func (c *Consumer) tell(g *malachiv1.Gap) {
+func (c *Consumer) reportGap(g *malachiv1.Gap) {
 	out := Gap{Lost: g.GetKind() == malachiv1.Gap_LOST, Offsets: -1, Range: g.GetRange()}
 	if g.Offsets != nil {
 		out.Offsets = int64(g.GetOffsets())
@@ -349,15 +349,15 @@ func (c *Consumer) tell(g *malachiv1.Gap) {
 	}
 }
 
-// turnPage: the server's cursor now stands for all that was delivered of the page.
-func (c *Consumer) turnPage(cursor string) {
-	c.settle()
+// advancePage: the server's cursor now stands for all that was delivered of the page.
+func (c *Consumer) advancePage(cursor string) {
+	c.saveBatchProgress()
 	c.cursor = cursor
 	clear(c.done)
 }
 
-// settle notes the batch in hand.
-func (c *Consumer) settle() {
+// saveBatchProgress notes the batch in hand.
+func (c *Consumer) saveBatchProgress() {
 	if !c.open {
 		return
 	}
@@ -374,7 +374,7 @@ func (c *Consumer) deliverPage(ctx context.Context, p *pageReader, yield func(Re
 		}
 		if p.end > 0 { // otherwise only the end of the page moves the cursor past the item
 			if p.header.Slice != c.slice {
-				c.settle()
+				c.saveBatchProgress()
 			}
 			c.slice, c.upTo, c.open = p.header.Slice, p.end, true
 		}

@@ -226,7 +226,7 @@ func TestFollow(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := con.begin(t.Context(), time.Second); err != nil { // fix "latest" before the first record
+	if err := con.resolveStart(t.Context(), time.Second); err != nil { // fix "latest" before the first record
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())

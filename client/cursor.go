@@ -67,7 +67,7 @@ func formatToken(cursor string, done progress) string {
 	}
 	slices.Sort(parts)
 	token := cursor + tokenSep + strings.Join(parts, ",")
-	return token + tokenSep + tokenSum(token)
+	return token + tokenSep + tokenChecksum(token)
 }
 
 // tokenTime begins the list of a token that is a time instead of a place: nanoseconds since 1970 follow.
@@ -82,7 +82,7 @@ func formatStart(s *malachiv1.StartPosition, began time.Time) string {
 		at = time.Now()
 	}
 	token := tokenSep + tokenTime + strconv.FormatInt(at.UnixNano(), 10)
-	return token + tokenSep + tokenSum(token)
+	return token + tokenSep + tokenChecksum(token)
 }
 
 // parseStart reads what formatStart wrote; false: it is another token, or damaged.
@@ -90,14 +90,14 @@ func parseStart(token string) (*malachiv1.StartPosition, bool) {
 	list, found := strings.CutPrefix(token, tokenSep+tokenTime)
 	nanos, sum, _ := strings.Cut(list, tokenSep)
 	n, err := strconv.ParseInt(nanos, 10, 64)
-	if !found || err != nil || sum != tokenSum(tokenSep+tokenTime+nanos) {
+	if !found || err != nil || sum != tokenChecksum(tokenSep+tokenTime+nanos) {
 		return nil, false
 	}
 	return At(time.Unix(0, n)).position, true
 }
 
-// place reads what a start says: a position that a server makes a cursor of, or a cursor and what was delivered beyond it.
-func (s Start) place() (position *malachiv1.StartPosition, cursor string, done progress, err error) {
+// decode reads what a start says: a position that a server makes a cursor of, or a cursor and what was delivered beyond it.
+func (s Start) decode() (position *malachiv1.StartPosition, cursor string, done progress, err error) {
 	if at, ok := parseStart(s.token); ok {
 		return at, "", progress{}, nil
 	}
@@ -107,8 +107,10 @@ func (s Start) place() (position *malachiv1.StartPosition, cursor string, done p
 	return s.position, cursor, done, err
 }
 
-// tokenSum guards a token against slips of a hand; it is no proof.
-func tokenSum(token string) string { return fmt.Sprintf("%08x", crc32.ChecksumIEEE([]byte(token))) }
+// tokenChecksum guards a token against slips of a hand; it is no proof.
+func tokenChecksum(token string) string {
+	return fmt.Sprintf("%08x", crc32.ChecksumIEEE([]byte(token)))
+}
 
 // parseToken reads what formatToken wrote. Errors wrap ErrInvalid or ErrTooLarge.
 func parseToken(token string) (cursor string, done progress, err error) {
@@ -120,7 +122,7 @@ func parseToken(token string) (cursor string, done progress, err error) {
 		return cursor, nil, nil
 	}
 	list, sum, _ := strings.Cut(list, tokenSep)
-	if sum != tokenSum(cursor+tokenSep+list) {
+	if sum != tokenChecksum(cursor+tokenSep+list) {
 		return "", nil, fmt.Errorf("cursor: it is not as it was given out (checksum): %w", storage.ErrInvalid)
 	}
 	if n := strings.Count(list, ",") + 1; n > maxProgress {

@@ -145,7 +145,7 @@ func AsError(op string, err error) *Error {
 		return e
 	}
 	e.Message, e.local = ce.Message(), !ce.IsRemote()
-	e.OutcomeUnknown = e.OutcomeUnknown && !(ce.IsRemote() && refusal(ce.Code())) && ce.Code() != connect.CodePermissionDenied
+	e.OutcomeUnknown = e.OutcomeUnknown && !(ce.IsRemote() && isRejection(ce.Code())) && ce.Code() != connect.CodePermissionDenied
 	for _, d := range ce.Details() {
 		m, err := connectproto.UnmarshalErrorDetail(d)
 		if err != nil {
@@ -174,8 +174,8 @@ func (e *Error) setDetail(d *malachiv1.ErrorDetail) {
 	e.RetryDelay = max(d.GetRetryDelay().AsDuration(), 0)
 }
 
-// refusal reports whether a server that answers with this code has done nothing.
-func refusal(code connect.Code) bool {
+// isRejection reports whether a server that answers with this code has done nothing.
+func isRejection(code connect.Code) bool {
 	switch code {
 	case connect.CodeInvalidArgument, connect.CodeNotFound, connect.CodeAlreadyExists, connect.CodePermissionDenied,
 		connect.CodeResourceExhausted, connect.CodeFailedPrecondition, connect.CodeOutOfRange, connect.CodeUnimplemented,

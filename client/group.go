@@ -111,7 +111,7 @@ type Member struct {
 	dropped      bool     // the last delivered records can no longer be committed
 
 	commits   int // explicit commits so far
-	stalledAt int // their number when beginAnew last ran
+	stalledAt int // their number when abandonUncommitted last ran
 	stalls    int // how often in a row
 }
 
@@ -159,7 +159,7 @@ type GroupReset struct {
 func (c *Client) ResetGroup(ctx context.Context, topicName, group string, r GroupReset) (*malachiv1.ResetGroupResponse, error) {
 	at, err := c.Consume(topicName, ConsumeConfig{From: r.To})
 	if err == nil {
-		err = at.begin(ctx, c.cfg.RequestTimeout)
+		err = at.resolveStart(ctx, c.cfg.RequestTimeout)
 	}
 	if err != nil {
 		return nil, err

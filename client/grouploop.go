@@ -108,7 +108,7 @@ func (l *groupLoop) performStep(ctx context.Context, m *membership) error {
 		l.rewindPosition(m)
 	case member.Abandon:
 		l.dropPoll()
-		l.beginAnew(ctx, m)
+		l.abandonUncommitted(ctx, m)
 	case member.Rejoin:
 		l.dropPoll()
 		return l.rejoinGroup(ctx, m)

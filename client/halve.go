@@ -14,51 +14,51 @@ import (
 // result. And a lane of which an attempt had no answer is never halved: the attempt may still be on its way, and a broker knows it to be late only by newer batches of the same
 // lane.
 
-// errHalved refuses a record: another lane has its key now. It never leaves the topic.
-var errHalved = errors.New("another lane has the key")
+// errLaneSplit refuses a record: another lane has its key now. It never leaves the topic.
+var errLaneSplit = errors.New("another lane has the key")
 
-// halve gives the keys of the lane to two others, if that is due. Called by its goroutine, with mu held.
-func (l *lane) halve() {
-	if !l.cut || l.astray || l.halves.Load() != nil || int(l.slice.Depth) >= bits.Len(maxLanes-1) || l.topic.client.closed.Load() {
+// maybeSplit gives the keys of the lane to two others, if that is due. Called by its goroutine, with mu held.
+func (l *lane) maybeSplit() {
+	if !l.spansRanges || l.hadUnknownOutcome || l.children.Load() != nil || int(l.slice.Depth) >= bits.Len(maxLanes-1) || l.topic.client.closed.Load() {
 		return
 	}
 	if n := len(l.queue); n > 0 && !l.queue[n-1].full {
-		l.seal(l.queue[n-1]) // nobody adds to it any more
+		l.sealBatch(l.queue[n-1]) // nobody adds to it any more
 	}
 	low, high := l.slice.Halves()
-	heirs := [2]*lane{newLane(l.topic, 2*l.index, false), newLane(l.topic, 2*l.index+1, false)}
+	children := [2]*lane{newLane(l.topic, 2*l.index, false), newLane(l.topic, 2*l.index+1, false)}
 	for i, s := range []storage.Slice{low, high} {
-		heirs[i].slice, heirs[i].waits = s, len(l.queue) > 0
+		children[i].slice, children[i].blocked = s, len(l.queue) > 0
 	}
-	l.halves.Store(&heirs)
+	l.children.Store(&children)
 }
 
-// begin lets a half send: nothing of the lane before it is on its way.
-func (l *lane) begin() {
+// unblock lets a half send: nothing of the lane before it is on its way.
+func (l *lane) unblock() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.waits = false
+	l.blocked = false
 	l.startLocked()
 }
 
-// at is the lane that has a key now: this one, or one of those that it has given its keys to.
-func (l *lane) at(p storage.Position) *lane {
+// findOwner is the lane that has a key now: this one, or one of those that it has given its keys to.
+func (l *lane) findOwner(p storage.Position) *lane {
 	for {
-		heirs := l.halves.Load()
-		if heirs == nil {
+		children := l.children.Load()
+		if children == nil {
 			return l
 		}
-		l = heirs[p>>(63-l.slice.Depth)&1]
+		l = children[p>>(63-l.slice.Depth)&1]
 	}
 }
 
-// all are the lane and those that it has given its keys to, each after the one that it has them of.
-func (l *lane) all(yield func(*lane) bool) { l.each(yield) }
+// withDescendants are the lane and those that it has given its keys to, each after the one that it has them of.
+func (l *lane) withDescendants(yield func(*lane) bool) { l.walkDescendants(yield) }
 
-func (l *lane) each(yield func(*lane) bool) bool {
+func (l *lane) walkDescendants(yield func(*lane) bool) bool {
 	if !yield(l) {
 		return false
 	}
-	heirs := l.halves.Load()
-	return heirs == nil || heirs[0].each(yield) && heirs[1].each(yield)
+	children := l.children.Load()
+	return children == nil || children[0].walkDescendants(yield) && children[1].walkDescendants(yield)
 }

@@ -29,7 +29,7 @@ type pageReader struct {
 
 func (c *Consumer) openPage(page *malachiv1.FetchResponse) *pageReader {
 	for _, g := range page.GetGaps() {
-		c.tell(g)
+		c.reportGap(g)
 	}
 	return &pageReader{topic: c.topic, ids: c.cfg.IDs, batches: page.GetBatches()}
 }

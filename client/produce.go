@@ -60,7 +60,7 @@ func (c *Client) Produce(ctx context.Context, topicName string, records ...Recor
 		return context.Cause(ctx)
 	}
 	for i := range records {
-		if err := check(&records[i]); err != nil {
+		if err := validateRecord(&records[i]); err != nil {
 			if len(records) > 1 {
 				err = fmt.Errorf("record %d: %w", i, err)
 			}
@@ -73,17 +73,17 @@ func (c *Client) Produce(ctx context.Context, topicName string, records ...Recor
 	}
 	w := &waiter{done: make(chan struct{})}
 	w.left.Store(int64(len(records)) + 1)
-	var held lanes
+	var held heldLanes
 	for i := range records {
-		if err = t.add(ctx, &records[i], entry{waiter: w, index: int32(i)}, &held); err != nil {
+		if err = t.enqueueRecord(ctx, &records[i], entry{waiter: w, index: int32(i)}, &held); err != nil {
 			for ; i < len(records); i++ {
-				w.failed(i, err)
+				w.recordFailure(i, err)
 			}
 			break
 		}
 	}
 	held.release()
-	w.end(1)
+	w.countDown(1)
 	select {
 	case <-w.done:
 	case <-ctx.Done():
@@ -102,14 +102,14 @@ func (c *Client) Produce(ctx context.Context, topicName string, records ...Recor
 //
 // then runs on the lane's goroutine: it must not wait for anything of this client. It may be nil for who does not want to know.
 func (c *Client) ProduceAsync(ctx context.Context, topicName string, record Record, then func(Result)) error {
-	if err := check(&record); err != nil {
+	if err := validateRecord(&record); err != nil {
 		return err
 	}
 	t, err := c.topicFor(ctx, topicName)
 	if err != nil {
 		return err
 	}
-	return t.add(ctx, &record, entry{then: then}, nil)
+	return t.enqueueRecord(ctx, &record, entry{then: then}, nil)
 }
 
 var (
@@ -117,8 +117,8 @@ var (
 	latestTime   = time.Unix(0, 1<<63-1)
 )
 
-// check holds r against the limits, so that a bad record is refused before anything is done.
-func check(r *Record) error {
+// validateRecord holds r against the limits, so that a bad record is refused before anything is done.
+func validateRecord(r *Record) error {
 	n := len(r.Key) + len(r.Value)
 	if len(r.Headers) > 0 {
 		b := batch.Record{Key: r.Key, Value: r.Value, Headers: make([]batch.RecordHeader, len(r.Headers))}
@@ -139,20 +139,20 @@ func check(r *Record) error {
 
 // waiter gathers the results of one Produce.
 type waiter struct {
-	left atomic.Int64
-	done chan struct{}
-	mu   sync.Mutex
-	bad  []Failure
+	left     atomic.Int64
+	done     chan struct{}
+	mu       sync.Mutex
+	failures []Failure
 }
 
-func (w *waiter) failed(i int, err error) {
+func (w *waiter) recordFailure(i int, err error) {
 	w.mu.Lock()
-	w.bad = append(w.bad, Failure{i, err})
+	w.failures = append(w.failures, Failure{i, err})
 	w.mu.Unlock()
-	w.end(1)
+	w.countDown(1)
 }
 
-func (w *waiter) end(n int64) {
+func (w *waiter) countDown(n int64) {
 	if w.left.Add(-n) == 0 {
 		close(w.done)
 	}
@@ -160,13 +160,13 @@ func (w *waiter) end(n int64) {
 
 func (w *waiter) result(of int) error {
 	switch {
-	case len(w.bad) == 0:
+	case len(w.failures) == 0:
 		return nil
 	case of == 1:
-		return w.bad[0].Err
+		return w.failures[0].Err
 	}
-	slices.SortFunc(w.bad, func(a, b Failure) int { return a.Index - b.Index })
-	return &Failures{Failed: w.bad, Of: of}
+	slices.SortFunc(w.failures, func(a, b Failure) int { return a.Index - b.Index })
+	return &Failures{Failed: w.failures, Of: of}
 }
 
 // entry is one record's way back.
@@ -177,16 +177,16 @@ type entry struct {
 	failed *Error // by its latest attempt, if there was one
 }
 
-func (e *entry) finish(r Result) {
+func (e *entry) deliverResult(r Result) {
 	switch {
 	case e.waiter == nil:
 		if e.then != nil {
 			e.then(r)
 		}
 	case r.Err != nil:
-		e.waiter.failed(int(e.index), r.Err)
+		e.waiter.recordFailure(int(e.index), r.Err)
 	default:
-		e.waiter.end(1)
+		e.waiter.countDown(1)
 	}
 }
 
@@ -197,18 +197,18 @@ type topic struct {
 	ready  chan struct{} // closed when err and lanes are set
 	err    error
 
-	keyed   []*lane // 2^n equal slices of the keyspace
-	shift   int     // position >> shift is the keyed lane
-	keyless []*lane
-	turn    atomic.Uint32 // which keyless lane collects now
-	home    *lane         // takes the records without a key instead, if they keep their order, or has given them on
-	place   storage.Slice // where these live
+	keyed        []*lane // 2^n equal slices of the keyspace
+	shift        int     // position >> shift is the keyed lane
+	keyless      []*lane
+	turn         atomic.Uint32 // which keyless lane collects now
+	orderedLane  *lane         // takes the records without a key instead, if they keep their order, or has given them on
+	orderedSlice storage.Slice // where these live
 }
 
-// open learns the topic's ranges and cuts the lanes.
-func (t *topic) open(ctx context.Context) error {
+// openLanes learns the topic's ranges and cuts the lanes.
+func (t *topic) openLanes(ctx context.Context) error {
 	depth := bits.Len(uint(t.client.cfg.Lanes - 1))
-	routes, err := t.client.routes(ctx, t.name)
+	routes, err := t.client.fetchRoutes(ctx, t.name)
 	if err != nil {
 		return err
 	}
@@ -223,7 +223,7 @@ func (t *topic) open(ctx context.Context) error {
 		t.keyed = append(t.keyed, l)
 	}
 	if t.client.cfg.KeylessInOrder {
-		t.settleDown(depth)
+		t.chooseOrderedLane(depth)
 		return nil
 	}
 	for i := range t.client.cfg.Lanes {
@@ -232,8 +232,8 @@ func (t *topic) open(ctx context.Context) error {
 	return nil
 }
 
-// routes asks for the ranges of a topic, and learns the brokers.
-func (c *Client) routes(ctx context.Context, topicName string) ([]*malachiv1.Route, error) {
+// fetchRoutes asks for the ranges of a topic, and learns the brokers.
+func (c *Client) fetchRoutes(ctx context.Context, topicName string) ([]*malachiv1.Route, error) {
 	var resp *malachiv1.GetRoutesResponse
 	err := c.retry(ctx, "get routes", c.cfg.RequestTimeout, func(ctx context.Context, s *server) (err error) {
 		resp, err = s.produce.GetRoutes(ctx, &malachiv1.GetRoutesRequest{Topic: topicName})
@@ -242,31 +242,31 @@ func (c *Client) routes(ctx context.Context, topicName string) ([]*malachiv1.Rou
 	if err == nil {
 		c.brokers.pin.topics.Store(topicName, resp.GetTopicUid())
 	}
-	c.brokers.learn(resp.GetServers())
+	c.brokers.addDiscovered(resp.GetServers())
 	return resp.GetRoutes(), err
 }
 
-// lanes are lanes that hold back their records until the caller has added its last.
-type lanes []*lane
+// heldLanes are lanes that hold back their records until the caller has added its last.
+type heldLanes []*lane
 
-func (ls *lanes) hold(l *lane) {
+func (ls *heldLanes) hold(l *lane) {
 	if !slices.Contains(*ls, l) {
 		l.hold()
 		*ls = append(*ls, l)
 	}
 }
 
-func (ls *lanes) release() {
+func (ls *heldLanes) release() {
 	for _, l := range *ls {
 		l.release()
 	}
 	*ls = (*ls)[:0]
 }
 
-// add waits for room and puts r into its lane. held, if not nil, collects lanes that the caller must release.
-func (t *topic) add(ctx context.Context, r *Record, e entry, held *lanes) error {
+// enqueueRecord waits for room and puts r into its lane. held, if not nil, collects lanes that the caller must release.
+func (t *topic) enqueueRecord(ctx context.Context, r *Record, e entry, held *heldLanes) error {
 	c := t.client
-	size := int64(cost(r))
+	size := int64(bufferCost(r))
 	if !c.records.TryAcquire(1) {
 		if held != nil {
 			held.release() // what we hold back may be what fills the buffer
@@ -284,13 +284,13 @@ func (t *topic) add(ctx context.Context, r *Record, e entry, held *lanes) error 
 			return fmt.Errorf("produce: wait for room in the buffer: %w", context.Cause(ctx))
 		}
 	}
-	err := errHalved
-	for err == errHalved {
+	err := errLaneSplit
+	for err == errLaneSplit {
 		l := t.laneOf(r)
 		if held != nil {
 			held.hold(l)
 		}
-		err = l.add(r, e)
+		err = l.addRecord(r, e)
 	}
 	if err != nil {
 		c.records.Release(1)
@@ -300,18 +300,18 @@ func (t *topic) add(ctx context.Context, r *Record, e entry, held *lanes) error 
 }
 
 func (t *topic) laneOf(r *Record) *lane {
-	if r.Key == nil && t.home != nil {
-		return t.home.at(t.place.First())
+	if r.Key == nil && t.orderedLane != nil {
+		return t.orderedLane.findOwner(t.orderedSlice.First())
 	}
 	if r.Key == nil {
 		return t.keyless[t.turn.Load()%uint32(len(t.keyless))]
 	}
 	p := storage.PositionOfKey(r.Key)
-	return t.keyed[uint64(p)>>t.shift].at(p) // a shift by 64 gives 0: the only lane
+	return t.keyed[uint64(p)>>t.shift].findOwner(p) // a shift by 64 gives 0: the only lane
 }
 
-// cost is what a record takes of MaxBufferedBytes.
-func cost(r *Record) int {
+// bufferCost is what a record takes of MaxBufferedBytes.
+func bufferCost(r *Record) int {
 	n := entryCost + len(r.Key) + len(r.Value)
 	for i := range r.Headers {
 		n += len(r.Headers[i].Key) + len(r.Headers[i].Value)
@@ -329,7 +329,7 @@ func (t *topic) flush() []<-chan struct{} {
 	var out []<-chan struct{}
 	for _, ls := range [][]*lane{t.keyed, t.keyless} {
 		for _, l := range ls {
-			for l := range l.all {
+			for l := range l.withDescendants {
 				if done := l.flush(); done != nil {
 					out = append(out, done)
 				}
@@ -345,8 +345,8 @@ type scratch struct {
 	keys    []byte
 }
 
-// record gives r in the codec's form; what it returns is good until the next call.
-func (s *scratch) record(r *Record) batch.Record {
+// convertRecord gives r in the codec's form; what it returns is good until the next call.
+func (s *scratch) convertRecord(r *Record) batch.Record {
 	t := r.Time
 	if t.IsZero() {
 		t = time.Now()

@@ -26,14 +26,14 @@ var (
 // before. It has done nothing, and the connection is closed: the call is tried again as after any that broke.
 var errHalfRead = errors.New("the server gave the connection up before it had read the request")
 
-// securityTeller says in plain words what else shows as a connection that breaks or an answer that makes no sense.
-type securityTeller struct{ next *http.Transport }
+// diagnosingTransport says in plain words what else shows as a connection that breaks or an answer that makes no sense.
+type diagnosingTransport struct{ next *http.Transport }
 
 // RoundTrip implements http.RoundTripper.
-func (t securityTeller) RoundTrip(r *http.Request) (*http.Response, error) {
+func (t diagnosingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	res, err := t.next.RoundTrip(r)
 	if err != nil {
-		return nil, explain(err)
+		return nil, classifyTLSError(err)
 	}
 	if res.StatusCode == http.StatusForbidden && strings.HasPrefix(res.Header.Get("Content-Type"), "text/plain") {
 		// The host guard says what to configure, and Connect would drop that text.
@@ -60,8 +60,8 @@ func (t securityTeller) RoundTrip(r *http.Request) (*http.Response, error) {
 	return res, nil
 }
 
-// explain adds to an error of a handshake what it means.
-func explain(err error) error {
+// classifyTLSError adds to an error of a handshake what it means.
+func classifyTLSError(err error) error {
 	var verify *tls.CertificateVerificationError
 	var unknown x509.UnknownAuthorityError
 	var name x509.HostnameError

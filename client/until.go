@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// endPatience is how long a consumer that reads to the end looks for where that is. Without an answer it ends where nothing more comes.
-const endPatience = 3 * time.Second
+// findEndTimeout is how long a consumer that reads to the end looks for where that is. Without an answer it ends where nothing more comes.
+const findEndTimeout = 3 * time.Second
 
 // findEnd turns the place where the iteration ends into a cursor.
 func (c *Consumer) findEnd(ctx context.Context) error {
@@ -14,23 +14,23 @@ func (c *Consumer) findEnd(ctx context.Context) error {
 		return nil
 	}
 	until := c.cfg.Until
-	told := until != Start{}
-	if !told {
+	explicit := until != Start{}
+	if !explicit {
 		until = Latest()
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, endPatience)
+		ctx, cancel = context.WithTimeout(ctx, findEndTimeout)
 		defer cancel()
 	}
-	start, cursor, done, err := until.place()
+	start, cursor, done, err := until.decode()
 	if err != nil {
 		return err
 	}
 	attempt := c.client.cfg.RequestTimeout
-	if !told {
-		attempt = min(attempt, endPatience/3) // so that a second broker is asked, too
+	if !explicit {
+		attempt = min(attempt, findEndTimeout/3) // so that a second broker is asked, too
 	}
 	place := &Consumer{client: c.client, topic: c.topic, start: start, cursor: cursor, done: done}
-	if err := place.begin(ctx, attempt); err != nil && told {
+	if err := place.resolveStart(ctx, attempt); err != nil && explicit {
 		return err
 	}
 	c.end = place.cursor
