@@ -14,32 +14,32 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-// ServerChange tells that a broker has stopped answering this client, or answers again.
+// ServerChange reports that a broker became unreachable or reachable again.
 type ServerChange struct {
-	// Server is its base URL.
+	// Server is the broker's base URL.
 	Server string
-	// Err is why it is left alone; nil: it answers again.
+	// Err is why the broker is unreachable, or nil if it has recovered.
 	Err error
-	// Next is the base URL of the one that is asked instead; empty: there is no other, and Server is tried again.
+	// Next is the base URL of the broker that the client fails over to. It is empty if there is none and the client retries Server.
 	Next string
 }
 
 const (
-	// maxBrokers bounds how many brokers a client knows beside those of its configuration.
+	// maxBrokers bounds the number of discovered brokers.
 	maxBrokers = 256
-	// minProbeDelay and maxProbeDelay bound how long a broker that does not answer is left alone before it is asked whether it is back.
+	// minProbeDelay and maxProbeDelay bound the backoff between probes of an unreachable broker.
 	minProbeDelay, maxProbeDelay = 500 * time.Millisecond, time.Minute
 	// isolatedPenalty is how long other brokers are preferred to one that cannot reach the metadata.
 	isolatedPenalty = 3 * time.Second
-	// maxFailedProbes is how many times in a row a broker that others have named may fail to answer before it is forgotten.
+	// maxFailedProbes is the number of consecutive failures after which a discovered broker is removed.
 	maxFailedProbes = 12
-	// probeTimeout bounds the question whether a broker is back.
+	// probeTimeout bounds one probe of an unreachable broker.
 	probeTimeout = 5 * time.Second
 	// pingTimeout bounds the check of a broker before a read fails over to it.
 	pingTimeout = 2 * time.Second
 )
 
-// server is one broker as the client knows it.
+// server is the client's connection to one broker, and that broker's health.
 type server struct {
 	base    string
 	conn    connect.Transport
@@ -48,30 +48,29 @@ type server struct {
 	groups  malachiv1connect.GroupServiceClient
 
 	// Guarded by brokers.mu.
-	failures     int       // in a row; above 0 calls go to others
-	reportedDown bool      // the program knows that it does not answer
-	avoidUntil   time.Time // until then it is taken to refuse calls
-	nextProbe    time.Time // when to ask whether it is back
+	failures     int       // consecutive; above 0, calls go to other brokers
+	reportedDown bool      // OnServerChange has reported it unreachable
+	avoidUntil   time.Time // other brokers are preferred until then
+	nextProbe    time.Time
 	probing      bool
 }
 
-// brokers are those that a client may call: the ones of its configuration, then those that brokers have named. A broker that does not answer gets no call
-// that somebody waits for, as long as there is another one, until it has answered a question of the client's own.
+// brokers lists the configured brokers, followed by the discovered ones. While there is an alternative, an unreachable broker gets no application calls until a background probe succeeds.
 type brokers struct {
 	dial     func(base string) *server
 	run      func(func(context.Context)) // in the background
 	onChange func(ServerChange)
 	pin      *clusterPin
 	fixed    bool // only the configured brokers are used
-	secure   bool // some URL of the configuration says https: the client goes nowhere else
+	secure   bool // a configured URL is https, so plaintext is never used
 
 	mu         sync.Mutex
 	all        []*server
-	configured int // the first of all
+	configured int // length of the configured prefix of all
 	closed     bool
 }
 
-// pick gives the broker that the n-th stream of calls begins with.
+// pick returns the healthiest broker. Different values of n spread the load.
 func (b *brokers) pick(n uint32) *server {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -104,7 +103,7 @@ func (s *server) ping(ctx context.Context, timeout time.Duration) error {
 
 func (b *brokers) pickLocked(n uint32) *server {
 	now := time.Now()
-	var refusing, silent *server // each in its turn, if there is nobody else
+	var refusing, silent *server // fallbacks, used in rotation
 	for _, group := range [][]*server{b.all[:b.configured], b.all[b.configured:]} {
 		for i := range group {
 			s := group[(uint64(n)+uint64(i))%uint64(len(group))]
@@ -129,7 +128,7 @@ func (b *brokers) pickLocked(n uint32) *server {
 	return silent
 }
 
-// findHealthy gives the broker of a base URL that another one has named; nil if it is none that the client may call, or does not answer.
+// findHealthy returns the broker at an advertised URL, or nil if it is unhealthy or not allowed.
 func (b *brokers) findHealthy(base string) *server {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -146,7 +145,7 @@ func (b *brokers) findHealthy(base string) *server {
 	return s
 }
 
-// addDiscovered takes in the brokers that a broker has named.
+// addDiscovered adds the URLs that a broker has advertised.
 func (b *brokers) addDiscovered(bases []string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -173,7 +172,7 @@ func (b *brokers) findOrAddLocked(base string) *server {
 	return s
 }
 
-// markReachable notes that a call has been answered.
+// markReachable records a response from s.
 func (b *brokers) markReachable(s *server) {
 	b.mu.Lock()
 	back := s.reportedDown
@@ -184,7 +183,7 @@ func (b *brokers) markReachable(s *server) {
 	}
 }
 
-// recordFailure notes why a call to a broker failed. One that says that it cannot serve may still do for other calls: they go to others for a moment.
+// recordFailure records a failed call. A broker that responds UNAVAILABLE may still serve other calls, so it is only avoided briefly.
 func (b *brokers) recordFailure(s *server, e *Error) {
 	if e.local {
 		b.markUnreachable(s, e)
@@ -198,10 +197,10 @@ func (b *brokers) recordFailure(s *server, e *Error) {
 	}
 }
 
-// markUnreachable notes that a broker did not answer.
+// markUnreachable records that s did not respond.
 func (b *brokers) markUnreachable(s *server, e *Error) {
 	b.mu.Lock()
-	if s.failures > 0 && time.Now().Before(s.nextProbe) { // one of several calls that were under way
+	if s.failures > 0 && time.Now().Before(s.nextProbe) { // a concurrent call has already counted this failure
 		b.mu.Unlock()
 		return
 	}
@@ -220,19 +219,19 @@ func (b *brokers) markUnreachable(s *server, e *Error) {
 	}
 }
 
-// close starts no more questions.
+// close prevents further probes.
 func (b *brokers) close() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.closed = true
 }
 
-// scheduleProbeLocked leaves s alone for a while, which grows with its failures.
+// scheduleProbeLocked sets the time of the next probe, with exponential backoff.
 func (b *brokers) scheduleProbeLocked(s *server) {
 	s.nextProbe = time.Now().Add(min(minProbeDelay<<min(s.failures-1, 10), maxProbeDelay))
 }
 
-// maybeProbeLocked asks a broker that has rested whether it is back.
+// maybeProbeLocked probes an unreachable broker in the background if a probe is due.
 func (b *brokers) maybeProbeLocked(s *server) {
 	if s.probing || b.closed || time.Now().Before(s.nextProbe) {
 		return
@@ -243,7 +242,7 @@ func (b *brokers) maybeProbeLocked(s *server) {
 		defer cancel()
 		err := s.ping(ctx, probeTimeout)
 		ce, ok := errors.AsType[*connect.Error](err)
-		back := err == nil || ok && ce.IsRemote() && ce.Code() != connect.CodeUnavailable // it says that this is no topic
+		back := err == nil || ok && ce.IsRemote() && ce.Code() != connect.CodeUnavailable // it rejected the empty topic name
 		if wrong, ok := errors.AsType[*wrongClusterError](err); ok && b.mayBeRestored(s) {
 			back = b.pin.followRestore(ctx, s, wrong.got)
 		}
@@ -269,7 +268,7 @@ func (b *brokers) mayBeRestored(s *server) bool {
 	return slices.Contains(b.all[:b.configured], s) && !slices.ContainsFunc(b.all, func(o *server) bool { return o.failures == 0 })
 }
 
-// maybeRemoveLocked drops a broker that has not answered for long, unless the configuration names it.
+// maybeRemoveLocked removes a discovered broker after maxFailedProbes failures.
 func (b *brokers) maybeRemoveLocked(s *server) {
 	if s.failures < maxFailedProbes {
 		return
@@ -282,7 +281,7 @@ func (b *brokers) maybeRemoveLocked(s *server) {
 	}
 }
 
-// failoverTransport is a transport that begins each call with a broker that answers.
+// failoverTransport sends each call to a healthy broker.
 type failoverTransport struct{ *brokers }
 
 // NewClientStream implements connect.Transport.
@@ -295,7 +294,7 @@ func (w failoverTransport) NewClientStream(ctx context.Context, spec connect.Spe
 	return &monitoredStream{stream, w.brokers, s, time.Now()}, nil
 }
 
-// monitoredStream notes how a call ends.
+// monitoredStream updates a broker's health from the result of a call.
 type monitoredStream struct {
 	connect.ClientStream
 	brokers *brokers
@@ -320,10 +319,10 @@ func (w *monitoredStream) Receive(msg any) error {
 	return w.recordResult(err)
 }
 
-// hungAfter is how long a call must have waited in vain before its caller's deadline says something about the server.
+// hungAfter is how long a call must have waited before an expired deadline counts against the broker.
 const hungAfter = time.Second
 
-// recordResult tells the brokers of a call that did not reach its server, or got no answer.
+// recordResult records a retryable err against the broker, and returns err.
 func (w *monitoredStream) recordResult(err error) error {
 	if err == nil || errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) && time.Since(w.began) < hungAfter {
 		return err

@@ -1,23 +1,16 @@
-// Package client is Malachi's Go SDK: it writes records to topics and reads them back by opaque cursor.
+// Package client is Malachi's Go SDK. It produces records to topics and consumes them by opaque cursor or in consumer groups.
 //
-// A Client is made once and shared: all methods may be called from any goroutine. It owns its connections and, while it has
-// something to send, one goroutine per busy lane; Close ends them all. Nothing is kept across a crash of the program: a record is
-// safe when its result says so, not before.
+// Create one Client and share it: it is safe for concurrent use. It owns its connections and one goroutine per busy lane, and Close releases them. The client persists nothing, so a record is durable only once its result reports success.
 //
-// # Writing
+// # Producing
 //
-// Produce waits for the result, ProduceAsync hands it to a function. Records are batched per lane. A lane is a stream of its own,
-// with a random producer id and rising sequences, for one part of the keyspace, and has one batch in flight: so the records of a
-// key are written in the order they were given to the client, also over retries. While a batch is in flight the next one fills
-// (natural batching); Linger adds a wait on top. What may be retried is retried inside, with the same content and sequence, until
-// DeliveryTimeout.
+// Produce waits for the result, and ProduceAsync passes it to a callback. Records are batched per lane. A lane is an idempotent producer for one part of the keyspace, with a random producer ID, increasing sequence numbers and one batch in flight. Records with the same key are therefore stored in submission order, even across retries. The next batch fills while one is in flight, and Config.Linger adds a further wait.
 //
-// What is retried is stored once: brokers know the newest batch of each lane. An error for which errors.Is(err, ErrOutcomeUnknown) holds means that the record may
-// be in the log; who writes it again then may have it twice.
+// The client retries temporary failures until Config.DeliveryTimeout, and brokers deduplicate these retries. An error that matches ErrOutcomeUnknown means that the record may have been stored, so producing it again can create a duplicate.
 //
-// # Reading
+// # Consuming
 //
-// Consume gives a Consumer, whose Records is an iterator and whose Cursor is the place after the last record yielded.
+// Consume returns a Consumer: Records iterates over the topic, and Cursor is the position after the last record yielded. ConsumeGroup returns a Member, which shares the topic with the other members of its group and commits its position to the cluster.
 package client
 
 import (
@@ -45,7 +38,7 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// Compressions for Config.Compression.
+// Values of Config.Compression.
 const (
 	CompressionNone = "none"
 	CompressionS2   = "s2"
@@ -54,57 +47,44 @@ const (
 
 const (
 	maxLanes      = 64
-	maxBatchBytes = 7 << 20 // a request holds storage.MaxRequestBytes, and cutting a batch may lengthen it
-	entryCost     = 64      // what a waiting record costs beside its bytes, for the buffer's bound
+	maxBatchBytes = 7 << 20 // leaves room below storage.MaxRequestBytes to split a batch
+	entryCost     = 64      // per-record overhead counted against MaxBufferedBytes
 )
 
-// Config is what New needs. Only Servers has no default.
+// Config configures a Client. Only Servers is required.
 type Config struct {
-	// Servers are base URLs of brokers, like "http://127.0.0.1:4040", or host:port (https if TLS is set). Any broker takes any call; lanes are spread over them. The client learns the other
-	// brokers from them, and leaves one that does not answer for the next. If a URL says https it calls no broker without TLS.
-	// The client stays in the cluster that responds first, or in one restored from it at these addresses.
+	// Servers lists bootstrap brokers as base URLs, such as "http://127.0.0.1:4040", or as host:port (https if TLS is set). Any broker accepts any call. The client discovers the other brokers and fails over between them. If any URL is https, it never connects without TLS. It stays in the cluster that responds first, or in one restored from it at these addresses.
 	Servers []string
 	// DisableDiscovery restricts the client to Servers, for example behind a tunnel or a load balancer.
 	DisableDiscovery bool
-	// OnServerChange, if not nil, is told when a broker stops answering and who is asked instead, and when it answers again. It runs on the client's own
-	// goroutines, several at once, and must not wait for anything of the client.
+	// OnServerChange, if not nil, is called when a broker becomes unreachable or recovers. It runs concurrently on the client's goroutines and must not block on the client.
 	OnServerChange func(ServerChange)
-	// Lanes is the number of streams per topic for records with a key, and again as many for those without: at most 64. 0 means
-	// 4. It is rounded up to a power of two, and raised to what aligns lanes with the topic's ranges, also when these are split.
+	// Lanes is the number of concurrent batches per topic for keyed records; keyless records get as many again. The default is 4 and the maximum 64. The client rounds it up to a power of two, and raises it to match the topic's ranges, also after splits.
 	Lanes int
-	// KeylessInOrder keeps records without a key in the order they were given: all go to one range of a topic. With one lane, too, all records of a
-	// range keep their order, until it is merged with another one. Else those without a key are spread over the ranges.
+	// KeylessInOrder sends all keyless records of a topic to one range, which preserves their order. By default they are spread over the ranges. If Lanes is also 1, all records of a range keep their order until the range is merged.
 	KeylessInOrder bool
-	// Linger is how long a batch waits for more records after its first. 0: it goes at once if its lane is idle, and collects
-	// while another is in flight.
+	// Linger is how long a batch waits for more records after its first. With 0, a batch is sent as soon as its lane has none in flight.
 	Linger time.Duration
-	// MaxBatchRecords ends a batch; 1 to 65536; 0 means 8192.
+	// MaxBatchRecords limits the records in a batch: 1 to 65536, default 8192.
 	MaxBatchRecords int
-	// MaxBatchBytes ends a batch, in bytes before compression; 1 KiB to 7 MiB; 0 means 1 MiB. A single record may be larger.
+	// MaxBatchBytes limits the uncompressed size of a batch: 1 KiB to 7 MiB, default 1 MiB. A single record may exceed it.
 	MaxBatchBytes int
-	// Compression is "none", "s2" or "zstd"; empty means s2: it costs less time than the bytes it saves on disk, network and
-	// bucket. A batch that does not shrink is sent as it is.
+	// Compression is "none", "s2" or "zstd". The default is s2, which saves more I/O time than it costs. A batch that does not shrink is sent uncompressed.
 	Compression string
-	// MaxBufferedBytes bounds the records that wait or are in flight, in bytes with 64 per record on top; at least 2 MiB; 0 means
-	// 64 MiB. At the bound Produce and ProduceAsync block until there is room or their context ends.
+	// MaxBufferedBytes limits the size of queued and in-flight records, counting 64 extra bytes each: at least 2 MiB, default 64 MiB. At the limit, Produce and ProduceAsync block until there is room or their context ends.
 	MaxBufferedBytes int
-	// MaxBufferedRecords bounds the same in records; 0 means 1,000,000.
+	// MaxBufferedRecords limits the number of queued and in-flight records. The default is 1,000,000.
 	MaxBufferedRecords int
-	// RequestTimeout bounds one attempt of one call (a long poll: beyond its wait). 0 means 10 s.
+	// RequestTimeout bounds one attempt of a call, not counting the wait of a long poll. The default is 10 s.
 	RequestTimeout time.Duration
-	// DeliveryTimeout bounds how long a record waits for its result, in the buffer and over all attempts: a batch's time begins with its first record.
-	// It also bounds how long a consumer gets no answer before it fails. 0 means 2 min.
+	// DeliveryTimeout bounds the time from a batch's first record to its result, including queueing and retries. It also bounds how long a consumer retries. The default is 2 min.
 	DeliveryTimeout time.Duration
-	// MinBackoff and MaxBackoff bound the wait between attempts, which doubles and is jittered. 0 means 20 ms and 2 s. A server
-	// that names a delay is obeyed.
+	// MinBackoff and MaxBackoff bound the jittered exponential backoff between attempts. The defaults are 20 ms and 2 s. A longer retry delay from the broker takes precedence.
 	MinBackoff time.Duration
 	MaxBackoff time.Duration
-	// TLS is how https:// servers are called: RootCAs are the authorities of their certificates. Nil: those that this machine knows. The client
-	// does not change it. Not together with HTTPClient.
+	// TLS configures https connections; nil trusts the system's CAs. The client does not modify it. It cannot be combined with HTTPClient.
 	TLS *tls.Config
-	// HTTPClient replaces the client's own, for proxies or tests; its Timeout must be 0 or above RequestTimeout plus the
-	// longest poll. Nil means one over HTTP/1.1 with a keep-alive connection per busy lane. Close does not close the connections
-	// of a foreign one.
+	// HTTPClient replaces the default HTTP/1.1 client, for proxies or tests. Its Timeout must be 0 or exceed RequestTimeout plus the longest poll. Close does not close its connections.
 	HTTPClient *http.Client
 }
 
@@ -145,7 +125,7 @@ func (c Config) baseURL(server string) string {
 	return "http://" + server
 }
 
-// Validate reports every fault at once, joined; each wraps ErrInvalid. Zero values stand for their defaults.
+// Validate returns all problems joined, each wrapping ErrInvalid. Zero values mean the defaults.
 func (c Config) Validate() error {
 	var errs []error
 	bad := func(format string, args ...any) {
@@ -155,7 +135,7 @@ func (c Config) Validate() error {
 		bad("client config: Servers is empty")
 	}
 	if c.TLS != nil && c.HTTPClient != nil {
-		bad("client config: TLS and HTTPClient exclude each other")
+		bad("client config: set only one of TLS and HTTPClient")
 	}
 	for _, s := range c.Servers {
 		u, err := url.Parse(c.baseURL(s))
@@ -186,7 +166,7 @@ func (c Config) Validate() error {
 		}
 	}
 	if d.Linger > 0 && d.Linger >= d.DeliveryTimeout && d.DeliveryTimeout > 0 {
-		bad("client config: Linger %s leaves nothing of DeliveryTimeout %s", d.Linger, d.DeliveryTimeout)
+		bad("client config: Linger %s must be less than DeliveryTimeout %s", d.Linger, d.DeliveryTimeout)
 	}
 	if d.MinBackoff > d.MaxBackoff {
 		bad("client config: MinBackoff %s is above MaxBackoff %s", d.MinBackoff, d.MaxBackoff)
@@ -195,20 +175,20 @@ func (c Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Client talks to one cluster. See the package comment.
+// Client is a connection to one cluster. It is safe for concurrent use.
 type Client struct {
 	cfg     Config
 	codec   batch.Codec
 	brokers *brokers
 	admin   malachiv1connect.AdminServiceClient
 	groups  malachiv1connect.GroupServiceClient
-	// start runs a lane until it has nothing to send; its context ends when Close gives up.
+	// start runs a background task. Close cancels its context after flushing.
 	start func(run func(context.Context))
 	abort context.CancelFunc
-	// onClose calls a function when Close gives up, until what it returns is called.
+	// onClose registers a function that Close calls after flushing.
 	onClose func(func()) (stop func() bool)
 	lanes   sync.WaitGroup
-	close   func() // of idle connections
+	close   func() // closes idle connections
 
 	bytes   *semaphore.Weighted
 	records *semaphore.Weighted
@@ -219,7 +199,7 @@ type Client struct {
 	topics map[string]*topic
 }
 
-// New makes a client. It does no I/O: whether the servers answer shows at the first call.
+// New creates a client. It does no I/O, so connection errors appear at the first call.
 func New(cfg Config) (*Client, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -270,7 +250,7 @@ func New(cfg Config) (*Client, error) {
 	return c, nil
 }
 
-// newHTTPTransport speaks HTTP/1.1 only: for unary calls with large bodies it is about twice as fast as HTTP/2.
+// newHTTPTransport uses only HTTP/1.1, which is about twice as fast as HTTP/2 for unary calls with large bodies.
 func newHTTPTransport(secure *tls.Config) *http.Transport {
 	var t *http.Transport
 	if of, ok := http.DefaultTransport.(*http.Transport); ok {
@@ -287,20 +267,18 @@ func newHTTPTransport(secure *tls.Config) *http.Transport {
 	t.ForceAttemptHTTP2 = false
 	t.DisableCompression = true
 	t.MaxIdleConns = 0
-	t.MaxIdleConnsPerHost = 4 * maxLanes // a busy lane has one connection; fewer idle ones would be closed and dialled for ever
+	t.MaxIdleConnsPerHost = 4 * maxLanes // one per busy lane; fewer would cause constant redialing
 	t.ReadBufferSize, t.WriteBufferSize = 64<<10, 64<<10
 	return t
 }
 
-// Admin is the generated client for topics, segments and the cluster. Each call goes to a broker that answers, and is not repeated. Its errors are Connect's;
-// AsError makes them the SDK's.
+// Admin returns the generated client for topics, segments and the cluster. Each call goes to a healthy broker and is not retried. It returns Connect errors, which AsError converts.
 func (c *Client) Admin() malachiv1connect.AdminServiceClient { return c.admin }
 
-// Groups is the generated client for consumer groups, with what Admin says of it. ConsumeGroup reads as a member of one.
+// Groups returns the generated client for consumer groups, which behaves like Admin. To consume as a member, use ConsumeGroup.
 func (c *Client) Groups() malachiv1connect.GroupServiceClient { return c.groups }
 
-// Flush sends what lingers and returns when every record given to the client before has its result, or ctx ends. Results, bad
-// ones too, go to whoever produced the records; Flush only waits. Error: ctx's.
+// Flush sends all buffered records and waits until each has a result. Failures go to the callers of Produce and ProduceAsync: Flush returns only the error of ctx.
 func (c *Client) Flush(ctx context.Context) error {
 	var waits []<-chan struct{}
 	c.mu.Lock()
@@ -318,9 +296,7 @@ func (c *Client) Flush(ctx context.Context) error {
 	return nil
 }
 
-// Close flushes, then ends every goroutine and connection of the client. New records are refused with ErrClosed from its
-// beginning on. If ctx ends first, what is still there fails with ErrClosed (and ErrOutcomeUnknown where it had been sent), and
-// Close returns ctx's error; the goroutines have ended in any case. A second Close waits for nothing new and returns nil.
+// Close rejects new records with ErrClosed, flushes, and stops the client's goroutines and connections. If ctx ends first, Close returns its error, and the remaining records fail with ErrClosed, plus ErrOutcomeUnknown if they were sent. The goroutines have exited in either case. A second Close returns nil.
 func (c *Client) Close(ctx context.Context) error {
 	c.closed.Store(true)
 	err := c.Flush(ctx)
@@ -331,7 +307,7 @@ func (c *Client) Close(ctx context.Context) error {
 	return err
 }
 
-// topicFor finds or opens the topic's lanes. They are opened for all who wait for them: that one gives up ends nobody else's call.
+// topicFor finds or opens a topic's lanes. Opening is shared, and one caller's cancellation does not affect the others.
 func (c *Client) topicFor(ctx context.Context, name string) (*topic, error) {
 	c.mu.Lock()
 	t := c.topics[name]

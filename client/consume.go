@@ -16,46 +16,42 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ConsumeConfig says what a consumer reads and how. The zero value reads everything from the earliest record on, for ever.
+// ConsumeConfig configures a Consumer. The zero value starts at the earliest record and follows the topic.
 type ConsumeConfig struct {
-	// From is where it begins.
+	// From is the start position.
 	From Start
-	// MaxRecords bounds a page, in records of whole batches, of which one comes in any case; up to 100,000; 0 means 10,000.
+	// MaxRecords limits the records in a page: up to 100,000, default 10,000. A page consists of whole batches, and its first batch may exceed the limit.
 	MaxRecords int
-	// MaxBytes bounds a page in bytes of batches, of which one comes in any case; up to 8 MiB; 0 means 4 MiB. A consumer holds
-	// two pages.
+	// MaxBytes limits the size of a page: up to 8 MiB, default 4 MiB. The first batch may exceed the limit. A consumer buffers two pages.
 	MaxBytes int
-	// Wait is how long the server holds an answer when there is nothing new; up to 60 s; 0 means 4 s. It costs no delay: what
-	// comes is sent at once.
+	// Wait is the long-poll duration: up to 60 s, default 4 s. It adds no latency, because the broker responds as soon as records arrive.
 	Wait time.Duration
-	// ExitAtEnd ends the iteration when everything has been read that was acknowledged before it began.
+	// ExitAtEnd ends the iteration after the records that were acknowledged before it began.
 	ExitAtEnd bool
-	// Until ends the iteration at a place as it is when the iteration begins, such as At a time. The zero value is no end.
+	// Until ends the iteration at a position, which is resolved when the iteration begins. The zero value means no end.
 	Until Start
-	// IDs sets Record.ID, by which a reader can drop what comes twice. It costs some time for each record.
+	// IDs fills in Record.ID for deduplication, at a small cost per record.
 	IDs bool
-	// FailOnGap ends the iteration with an error instead of going on over data that retention has removed or that was lost.
+	// FailOnGap ends the iteration with an error instead of skipping expired or lost records.
 	FailOnGap bool
-	// OnGap is told of each gap, before the first record after it is yielded and on the loop's own goroutine. If it is nil, lost data is a warning in the
-	// default logger of log/slog.
+	// OnGap is called on the loop's goroutine for each gap, before the next record. If it is nil, lost records cause a warning in the default logger of log/slog.
 	OnGap func(Gap)
 }
 
-// Gap is a stretch that the consumer did not get.
+// Gap describes records that the consumer skipped because they no longer exist.
 type Gap struct {
-	// Lost: it was lost and is recorded as lost. Else it was trimmed, by retention or an administrator.
+	// Lost is true for data loss, and false if retention or an administrator deleted the records.
 	Lost bool
-	// Offsets is the number skipped, some of which may never have been records; -1 if it is not known.
+	// Offsets is the number of skipped offsets, or -1 if unknown. Not every offset held a record.
 	Offsets int64
-	// Range names where, for people.
+	// Range identifies the range, for display.
 	Range string
 }
 
-// BatchError is a stored batch that does not verify or does not decode. The loop may go on after it: the batch is left out.
+// BatchError reports a stored batch that fails verification or decoding. Continuing the loop skips the batch.
 type BatchError struct {
 	Topic string
-	// Base is the offset of the batch's first record in its range, and Records how many it says to have; both 0 if its header is
-	// damaged.
+	// Base is the batch's first offset in its range, and Records is its record count. Both are 0 if the header is corrupt.
 	Base    storage.Offset
 	Records uint32
 	// Err wraps ErrCorrupt, ErrInvalid, ErrTooLarge or ErrNewerFormat.
@@ -66,29 +62,29 @@ func (e *BatchError) Error() string {
 	return fmt.Sprintf("topic %s: batch of %d records at offset %d: %v", e.Topic, e.Records, e.Base, e.Err)
 }
 
-// Unwrap gives Err.
+// Unwrap returns Err.
 func (e *BatchError) Unwrap() error { return e.Err }
 
-// Consumer reads a topic from a place on. It belongs to one goroutine at a time.
+// Consumer reads a topic from a position. It is not safe for concurrent use.
 type Consumer struct {
 	client *Client
 	topic  string
 	cfg    ConsumeConfig
 
-	start  *malachiv1.StartPosition // until a server has made a cursor of it
+	start  *malachiv1.StartPosition // nil once resolved to a cursor
 	began  time.Time                // when Records was first called
 	cursor string                   // where the current page begins
 	end    string                   // where the iteration ends; empty: not known
-	// done is what was delivered beyond cursor, by this consumer or before its token was taken, and the batch in hand up to now.
+	// done is the progress past cursor, without the current batch, which is in slice and upTo.
 	done      progress
 	slice     storage.Slice
 	upTo      storage.Offset
-	open      bool      // slice and upTo hold
-	preferred *server   // of the goroutine that fetches: whom it asks first; may be nil
-	failedAt  time.Time // of that goroutine: when a broker last failed it
+	open      bool      // slice and upTo are valid
+	preferred *server   // tried first, may be nil; owned by the fetch goroutine
+	failedAt  time.Time // last failed fetch; owned by the fetch goroutine
 }
 
-// Consume prepares a consumer; it does no I/O. Errors wrap ErrInvalid or ErrTooLarge and tell every fault.
+// Consume creates a consumer without any I/O. Its error lists every problem, and wraps ErrInvalid or ErrTooLarge.
 func (c *Client) Consume(topicName string, cfg ConsumeConfig) (*Consumer, error) {
 	var errs []error
 	within := func(name string, v, high int64) {
@@ -122,10 +118,9 @@ func (c *Client) Consume(topicName string, cfg ConsumeConfig) (*Consumer, error)
 	return &Consumer{client: c, topic: topicName, cfg: cfg, start: start, cursor: cursor, done: done}, nil
 }
 
-// Cursor is the place after the last record that was yielded, exact also within a page: Cursor as ConsumeConfig.From goes on
-// there, without a record lost or read twice. It is empty before the first page of a consumer that begins at the earliest record. Before a server has answered one
-// that begins at the latest record it is the time of the first call of Records, by this machine's clock.
-// Only the SDK and programs on it read it; a plain server cursor is CursorAtPage.
+// Cursor returns the exact position after the last record yielded. A consumer that starts there neither skips nor repeats a record.
+//
+// Before the first response, it is empty for Earliest, and for Latest it encodes the local time of the first call of Records. Only this SDK accepts it; CursorAtPage returns a cursor for any client.
 func (c *Consumer) Cursor() string {
 	if c.start != nil {
 		return formatStart(c.start, c.began)
@@ -137,15 +132,12 @@ func (c *Consumer) Cursor() string {
 	return formatToken(c.cursor, done)
 }
 
-// CursorAtPage is the server's cursor of the page in hand: what was yielded of this page comes again from there.
+// CursorAtPage returns the broker's cursor for the start of the current page. Resuming there redelivers the records already yielded from that page.
 func (c *Consumer) CursorAtPage() string { return c.cursor }
 
-// Records yields record after record, waiting for new ones until ctx ends. Keys, values and header values share memory with their
-// page and are read-only; they stay valid, and keep the page in memory.
+// Records yields records, and waits for new ones until ctx ends. Keys, values and header values are read-only. They remain valid, and keep their page in memory.
 //
-// An error ends the iteration, except a *BatchError, after which the loop may go on. What can be retried is, until no server has
-// answered for DeliveryTimeout. When ctx ends its error is yielded. After the end, Records may be called again and goes on at
-// Cursor.
+// Temporary failures are retried for DeliveryTimeout. Any yielded error, including that of ctx, ends the iteration, except a *BatchError. Calling Records again resumes at Cursor.
 func (c *Consumer) Records(ctx context.Context) iter.Seq2[Record, error] {
 	return func(yield func(Record, error) bool) {
 		c.saveBatchProgress()
@@ -187,8 +179,7 @@ func (c *Consumer) Records(ctx context.Context) iter.Seq2[Record, error] {
 	}
 }
 
-// resolveStart turns the start position, or a place within a page, into a cursor. So every place after it has a token, and the server, which finds the gaps, knows what was
-// delivered before.
+// resolveStart converts the start position into a broker cursor. Every later position then has a token, and the broker knows what was delivered when it computes gaps.
 func (c *Consumer) resolveStart(ctx context.Context, attempt time.Duration) error {
 	if err := c.client.discoverBrokers(ctx, c.topic); err != nil {
 		return err
@@ -211,7 +202,7 @@ func (c *Consumer) resolveStart(ctx context.Context, attempt time.Duration) erro
 		return err
 	}
 	if cursor == "" {
-		return &Error{Op: "get cursor", Code: connect.CodeInternal, Message: "the server gave an empty cursor", local: true}
+		return &Error{Op: "get cursor", Code: connect.CodeInternal, Message: "the broker returned an empty cursor", local: true}
 	}
 	c.start, c.cursor = nil, cursor
 	clear(c.done)
@@ -245,14 +236,14 @@ type page struct {
 	err error
 }
 
-// prefetchPage gets the page at cursor in the background. The channel gets one page; its goroutine ends with ctx.
+// prefetchPage fetches the page at cursor in the background. The channel receives one result.
 func (c *Consumer) prefetchPage(ctx context.Context, g *sync.WaitGroup, cursor string) <-chan page {
 	out := make(chan page, 1)
 	g.Go(func() { out <- c.fetchPage(ctx, cursor) })
 	return out
 }
 
-// fetchPage gets one, at the end of the topic again and again.
+// fetchPage fetches one page. With ExitAtEnd, it polls until there is progress or the end is confirmed.
 func (c *Consumer) fetchPage(ctx context.Context, cursor string) page {
 	req := &malachiv1.FetchRequest{
 		Topic: c.topic, Cursor: cursor, MaxRecords: int32(c.cfg.MaxRecords), MaxBytes: int32(c.cfg.MaxBytes),
@@ -281,27 +272,27 @@ func (c *Consumer) fetchPage(ctx context.Context, cursor string) page {
 		case err != nil:
 			return page{err: err}
 		case resp.GetCursor() == "":
-			return page{err: &Error{Op: "fetch", Code: connect.CodeInternal, Message: "the server gave no cursor", local: true}}
+			return page{err: &Error{Op: "fetch", Code: connect.CodeInternal, Message: "the broker returned no cursor", local: true}}
 		case !c.cfg.ExitAtEnd || len(resp.GetBatches()) > 0 || len(resp.GetGaps()) > 0 || resp.GetAtTail() || resp.GetCursor() != cursor:
 			return page{FetchResponse: resp}
 		}
-		// Nothing there, but whether this is the end could not be found out just now.
+		// The page is empty, but the broker could not confirm the end of the topic.
 		if !pause.wait(ctx, 0, deadline) {
 			if ctx.Err() != nil {
 				return page{err: context.Cause(ctx)}
 			}
-			const text = "no server can tell whether this is the end"
+			const text = "no broker could confirm the end of the topic"
 			return page{err: &Error{Op: "fetch", Code: connect.CodeUnavailable, Message: text, local: true}}
 		}
 	}
 }
 
-// retry calls f until it succeeds, fails for good, or no server has answered for DeliveryTimeout.
+// retry calls f until it succeeds, fails permanently, or DeliveryTimeout expires.
 func (c *Client) retry(ctx context.Context, op string, limit time.Duration, f func(context.Context, *server) error) error {
 	return c.retryFrom(ctx, nil, op, limit, f)
 }
 
-// retryFrom is retry that begins with a server, if it is not nil.
+// retryFrom is like retry, but tries first before any other broker if it is not nil.
 func (c *Client) retryFrom(ctx context.Context, first *server, op string, limit time.Duration, f func(context.Context, *server) error) error {
 	deadline := time.Now().Add(c.cfg.DeliveryTimeout)
 	pause := c.backoff()
@@ -345,18 +336,18 @@ func (c *Consumer) reportGap(g *malachiv1.Gap) {
 	case c.cfg.OnGap != nil:
 		c.cfg.OnGap(out)
 	case out.Lost:
-		slog.Warn("malachi: records of a topic were lost, and are left out", "topic", c.topic, "range", out.Range, "offsets", out.Offsets)
+		slog.Warn("malachi: skipping lost records", "topic", c.topic, "range", out.Range, "offsets", out.Offsets)
 	}
 }
 
-// advancePage: the server's cursor now stands for all that was delivered of the page.
+// advancePage moves to the next page, whose cursor includes all progress so far.
 func (c *Consumer) advancePage(cursor string) {
 	c.saveBatchProgress()
 	c.cursor = cursor
 	clear(c.done)
 }
 
-// saveBatchProgress notes the batch in hand.
+// saveBatchProgress adds the position in the current batch to done.
 func (c *Consumer) saveBatchProgress() {
 	if !c.open {
 		return

@@ -20,26 +20,25 @@ type Start struct {
 	token    string
 }
 
-// Earliest begins at the oldest record that is still there.
+// Earliest starts at the oldest retained record.
 func Earliest() Start { return Start{} }
 
-// Latest begins after the newest record of the moment when the consumer first reads.
+// Latest starts after the records that exist when the consumer first reads.
 func Latest() Start {
 	return Start{position: &malachiv1.StartPosition{At: &malachiv1.StartPosition_Latest{Latest: true}}}
 }
 
-// At begins with the first record that a broker took at or after t. A time in the future is Latest.
+// At starts at the first record appended at or after t. A future time means Latest.
 func At(t time.Time) Start {
 	return Start{position: &malachiv1.StartPosition{At: &malachiv1.StartPosition_Time{Time: timestamppb.New(t)}}}
 }
 
-// Cursor begins at a place that Consumer.Cursor or a server gave. An empty one is Earliest.
+// Cursor starts at a position from Consumer.Cursor or from a broker. An empty token means Earliest.
 func Cursor(token string) Start { return Start{token: token} }
 
-// The server knows the places between pages. Within a page the consumer's place is the page's own cursor and, for each range that
-// it has had records of since, the offset up to which: a second reading of the page may cut it otherwise (more records have come,
-// some are gone), so a mere count would lose or repeat some. The token is the server's cursor, and then, if any, "~" and a list
-// of prefix.depth.offset, each naming a range by its slice. Only the SDK reads the second part, and has GetCursor make one cursor of both; the server's have no "~".
+// Broker cursors point between pages. A position within a page is the page's cursor plus the next offset of each range that has advanced. A record count would not work, because a second fetch may return a different page.
+//
+// A token is the broker's cursor, optionally followed by "~", a list of prefix.depth.offset, "~" and a checksum. Broker cursors contain no "~". GetCursor combines both parts into a plain cursor.
 const (
 	tokenSep    = "~"
 	maxProgress = 2048 // ranges of a topic
@@ -56,7 +55,7 @@ func encodeProgress(done progress) (out []*malachiv1.Delivered) {
 	return out
 }
 
-// formatToken writes a cursor with what was delivered beyond it.
+// formatToken encodes a cursor and the progress past it.
 func formatToken(cursor string, done progress) string {
 	if len(done) == 0 {
 		return cursor
@@ -70,10 +69,10 @@ func formatToken(cursor string, done progress) string {
 	return token + tokenSep + tokenChecksum(token)
 }
 
-// tokenTime begins the list of a token that is a time instead of a place: nanoseconds since 1970 follow.
+// tokenTime marks a token that holds a time, in Unix nanoseconds.
 const tokenTime = "t"
 
-// formatStart writes where a consumer begins that has no cursor yet. Latest is when it began, or now.
+// formatStart encodes an unresolved start position. Latest becomes began, or the current time.
 func formatStart(s *malachiv1.StartPosition, began time.Time) string {
 	at := began
 	if t := s.GetTime(); t != nil {
@@ -85,7 +84,7 @@ func formatStart(s *malachiv1.StartPosition, began time.Time) string {
 	return token + tokenSep + tokenChecksum(token)
 }
 
-// parseStart reads what formatStart wrote; false: it is another token, or damaged.
+// parseStart decodes a token from formatStart, and reports whether it is one.
 func parseStart(token string) (*malachiv1.StartPosition, bool) {
 	list, found := strings.CutPrefix(token, tokenSep+tokenTime)
 	nanos, sum, _ := strings.Cut(list, tokenSep)
@@ -96,7 +95,7 @@ func parseStart(token string) (*malachiv1.StartPosition, bool) {
 	return At(time.Unix(0, n)).position, true
 }
 
-// decode reads what a start says: a position that a server makes a cursor of, or a cursor and what was delivered beyond it.
+// decode returns either an unresolved position, or a cursor and the progress past it.
 func (s Start) decode() (position *malachiv1.StartPosition, cursor string, done progress, err error) {
 	if at, ok := parseStart(s.token); ok {
 		return at, "", progress{}, nil
@@ -107,7 +106,7 @@ func (s Start) decode() (position *malachiv1.StartPosition, cursor string, done 
 	return s.position, cursor, done, err
 }
 
-// tokenChecksum guards a token against slips of a hand; it is no proof.
+// tokenChecksum detects copy and paste errors. It does not authenticate the token.
 func tokenChecksum(token string) string {
 	return fmt.Sprintf("%08x", crc32.ChecksumIEEE([]byte(token)))
 }
@@ -123,7 +122,7 @@ func parseToken(token string) (cursor string, done progress, err error) {
 	}
 	list, sum, _ := strings.Cut(list, tokenSep)
 	if sum != tokenChecksum(cursor+tokenSep+list) {
-		return "", nil, fmt.Errorf("cursor: it is not as it was given out (checksum): %w", storage.ErrInvalid)
+		return "", nil, fmt.Errorf("cursor checksum mismatch; copy the whole cursor unchanged: %w", storage.ErrInvalid)
 	}
 	if n := strings.Count(list, ",") + 1; n > maxProgress {
 		return "", nil, fmt.Errorf("cursor names %d ranges, limit %d: %w", n, maxProgress, storage.ErrTooLarge)

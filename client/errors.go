@@ -19,33 +19,33 @@ import (
 var (
 	// ErrClosed: the client is closed or closing.
 	ErrClosed = storage.ErrClosed
-	// ErrOutcomeUnknown: the record was sent and its fate is not known. It may be in the log.
+	// ErrOutcomeUnknown: the record was sent, and may or may not have been stored.
 	ErrOutcomeUnknown = storage.ErrOutcomeUnknown
-	// ErrInvalid: an argument, a record or a cursor is not of the form that it must have.
+	// ErrInvalid: an argument, record or cursor is malformed.
 	ErrInvalid = storage.ErrInvalid
 	// ErrTooLarge: a limit is exceeded. The text names it.
 	ErrTooLarge = storage.ErrTooLarge
-	// ErrTopicNotFound: no topic of that name.
+	// ErrTopicNotFound: the topic does not exist.
 	ErrTopicNotFound = storage.ErrTopicNotFound
-	// ErrTopicExists: there is a topic of that name.
+	// ErrTopicExists: the topic already exists.
 	ErrTopicExists = storage.ErrTopicExists
-	// ErrPolicyNotFound: no policy of that name.
+	// ErrPolicyNotFound: the policy does not exist.
 	ErrPolicyNotFound = storage.ErrPolicyNotFound
-	// ErrConflict: somebody else has changed it, or its state does not allow this.
+	// ErrConflict: the resource was modified concurrently, or its state forbids the operation.
 	ErrConflict = storage.ErrConflict
-	// ErrUnavailable: a part of the cluster does not answer.
+	// ErrUnavailable: a required part of the cluster is unreachable.
 	ErrUnavailable = storage.ErrUnavailable
-	// ErrOverloaded: the cluster has as much work as it takes at once.
+	// ErrOverloaded: the cluster is at its limit of concurrent work.
 	ErrOverloaded = storage.ErrOverloaded
-	// ErrDiskFull: no broker that may write the record has room.
+	// ErrDiskFull: no eligible broker has free disk space.
 	ErrDiskFull = storage.ErrDiskFull
-	// ErrCorrupt: stored data does not verify.
+	// ErrCorrupt: stored data fails verification.
 	ErrCorrupt = storage.ErrCorrupt
-	// ErrNewerFormat: stored data is of a format that this version of the client does not know.
+	// ErrNewerFormat: stored data needs a newer version of the client.
 	ErrNewerFormat = storage.ErrNewerFormat
 )
 
-// Limits of records, in bytes unless said. A record beyond them is refused before anything is sent.
+// Record limits. The client rejects a record that exceeds one without sending it.
 const (
 	// MaxRecordBytes is the size of a record: key, value and headers.
 	MaxRecordBytes = storage.MaxRecordBytes
@@ -57,25 +57,25 @@ const (
 	MaxHeaderKeyBytes = storage.MaxHeaderKey
 )
 
-// Error is a call or a batch that failed for good: it can't be retried, or was until DeliveryTimeout.
+// Error is the final failure of a call or batch: it is not retryable, or DeliveryTimeout has expired.
 type Error struct {
-	// Op says what failed: "produce", "fetch", …
+	// Op is the failed operation, such as "produce" or "fetch".
 	Op string
-	// Code is Connect's.
+	// Code is the Connect status code.
 	Code connect.Code
-	// Reason is REASON_UNSPECIFIED if the server gave none, which is so if no server answered.
+	// Reason is the broker's error reason, or REASON_UNSPECIFIED if there is none or no broker responded.
 	Reason malachiv1.Reason
-	// Message is the server's, or the local error's.
+	// Message is the text of the broker's error or of the local error.
 	Message string
-	// Metadata says what the reason is about. May be nil.
+	// Metadata holds details of the reason. It may be nil.
 	Metadata map[string]string
-	// RetryDelay is the server's advice; 0 for none.
+	// RetryDelay is the backoff that the broker recommends, or 0.
 	RetryDelay time.Duration
 	// OutcomeUnknown: the append may have happened.
 	OutcomeUnknown bool
 
 	cause error
-	local bool // no server said so
+	local bool // the error did not come from a broker
 }
 
 // Error is "op: code (REASON): message", and says when the outcome is unknown.
@@ -93,10 +93,10 @@ func (e *Error) Error() string {
 	return s
 }
 
-// Unwrap gives the local cause, such as a network error, or nil.
+// Unwrap returns the local cause, such as a network error, or nil.
 func (e *Error) Unwrap() error { return e.cause }
 
-// sentinels are the errors of package storage that a reason stands for.
+// sentinels maps reasons to the errors that they match.
 var sentinels = map[malachiv1.Reason]error{
 	malachiv1.Reason_INVALID_ARGUMENT:   storage.ErrInvalid,
 	malachiv1.Reason_INVALID_TOPIC_NAME: storage.ErrInvalid,
@@ -131,7 +131,7 @@ func (e *Error) Is(target error) bool {
 	return ok && target == s
 }
 
-// AsError makes an *Error of what a generated client returned; nil stays nil.
+// AsError converts the error of a generated client to an *Error. It returns nil for nil.
 func AsError(op string, err error) *Error {
 	if err == nil {
 		return nil
@@ -149,17 +149,17 @@ func AsError(op string, err error) *Error {
 	for _, d := range ce.Details() {
 		m, err := connectproto.UnmarshalErrorDetail(d)
 		if err != nil {
-			continue // of a later version, or not ours
+			continue // unknown detail type
 		}
 		if d, ok := m.(*malachiv1.ErrorDetail); ok {
 			e.setDetail(d)
-			e.cause = nil // the server has said it all
+			e.cause = nil // the detail supersedes it
 		}
 	}
 	return e
 }
 
-// batchError makes an *Error of a batch's own failure in a request that succeeded.
+// batchError converts the per-batch error of an otherwise successful request.
 func batchError(pe *malachiv1.ProduceError) *Error {
 	e := &Error{Op: "produce", Message: pe.GetMessage()}
 	if e.Code.UnmarshalText([]byte(pe.GetCode())) != nil {
@@ -174,7 +174,7 @@ func (e *Error) setDetail(d *malachiv1.ErrorDetail) {
 	e.RetryDelay = max(d.GetRetryDelay().AsDuration(), 0)
 }
 
-// isRejection reports whether a server that answers with this code has done nothing.
+// isRejection reports whether code guarantees that the broker did not apply the request.
 func isRejection(code connect.Code) bool {
 	switch code {
 	case connect.CodeInvalidArgument, connect.CodeNotFound, connect.CodeAlreadyExists, connect.CodePermissionDenied,
@@ -199,7 +199,7 @@ func neverSent(err error) bool {
 	return ok && (op.Op == "dial" || op.Op == "proxyconnect")
 }
 
-// Temporary reports whether the same call may succeed later. Where OutcomeUnknown is set, it may then be done twice.
+// Temporary reports whether a retry may succeed. If OutcomeUnknown is set, a retry may apply the operation twice.
 func (e *Error) Temporary() bool {
 	switch e.Reason {
 	case malachiv1.Reason_UNAVAILABLE, malachiv1.Reason_NO_QUORUM, malachiv1.Reason_STALE_ROUTE, malachiv1.Reason_OVERLOADED,
@@ -239,30 +239,30 @@ func (b *backoff) wait(ctx context.Context, asked time.Duration, deadline time.T
 	return pause.For(ctx, d) == nil
 }
 
-// Failure is one record that was not written for certain.
+// Failure is one record that was not acknowledged.
 type Failure struct {
-	// Index is the record's place in the call's arguments.
+	// Index is the record's index in the arguments of Produce.
 	Index int
 	Err   error
 }
 
-// Failures is what Produce returns if some of several records failed. The others are written.
+// Failures is the error of Produce when some of several records failed. The others are stored.
 type Failures struct {
 	Failed []Failure
-	// Of is the number of records of the call.
+	// Of is the total number of records in the call.
 	Of int
 }
 
-// Error tells how many failed, and the first one's error.
+// Error returns the number of failures and the first one's message.
 func (f *Failures) Error() string {
 	return fmt.Sprintf("%d of %d records failed: first, record %d: %v", len(f.Failed), f.Of, f.Failed[0].Index, f.Failed[0].Err)
 }
 
-// Unwrap gives the different errors of the failed records.
+// Unwrap returns the errors of the failed records, without consecutive duplicates.
 func (f *Failures) Unwrap() []error {
 	var out []error
 	for _, r := range f.Failed {
-		if len(out) == 0 || out[len(out)-1] != r.Err { // records of a batch share theirs
+		if len(out) == 0 || out[len(out)-1] != r.Err { // records of a batch share one error
 			out = append(out, r.Err)
 		}
 	}

@@ -31,14 +31,13 @@ var (
 	ErrRewound = errors.New("the member returned to its last commit")
 )
 
-// GroupConfig says how a member of a consumer group reads. The zero value is good.
+// GroupConfig configures a member of a consumer group. The zero value is valid.
 type GroupConfig struct {
-	// From is where the group begins, if it is new.
+	// From is the start position of a new group. An existing group ignores it.
 	From Start
-	// Name is what people see of the member, and by which it takes its own place at once when its program is started again. Two programs under one name end each other.
-	// Empty: a name of its own.
+	// Name is the member's static identity, like Kafka's group.instance.id. A restarted member with the same name gets its ranges back immediately, and replaces a running member of that name. The default is a unique name.
 	Name string
-	// Session is for how long the member may be unreachable before others get its ranges; 1 s to 10 min; 0 means 30 s.
+	// Session is the session timeout, after which an unreachable member's ranges are reassigned: 1 s to 10 min, default 30 s.
 	Session time.Duration
 	// WorkTimeout limits how long the loop may spend on one record or one call of
 	// BeforeCommit. After that the member leaves, so that others get its ranges,
@@ -61,7 +60,7 @@ type GroupConfig struct {
 	// *Error that ended the membership. If OnLost is nil, a lost membership is a
 	// warning in the default logger of log/slog.
 	OnLost func(cause error)
-	// OnAssign, if not nil, is told on the loop's own goroutine how many parts of the topic the member reads, whenever that changes.
+	// OnAssign, if not nil, is called on the loop's goroutine when the member's assignment changes.
 	OnAssign func(Assigned)
 
 	// As in ConsumeConfig.
@@ -91,17 +90,17 @@ const (
 	CommitManual
 )
 
-// Assigned is what a member has of a topic.
+// Assigned summarizes a member's assignment.
 type Assigned struct {
-	// Ranges that it reads, and Coming ones that others have yet to give up. Members of the group: more members than ranges leave some without.
+	// Ranges counts the ranges that the member owns, and Coming those that it gets once other members release them. Members is the size of the group; members in excess of the topic's ranges are idle.
 	Ranges, Coming, Members int
 }
 
-// Member reads a topic together with the other members of its group: each range has one reader at a time. It belongs to one goroutine at a time.
+// Member consumes a topic as part of a consumer group, in which each range has one owner at a time. It is not safe for concurrent use.
 type Member struct {
 	client *Client
 	group  string
-	name   string // an own one if the program has given none: a join whose answer was lost must not leave a member behind
+	name   string // never empty, so that a retried join replaces the first attempt
 	cfg    GroupConfig
 	reader *Consumer // holds the topic, the start, the end and the page settings
 
@@ -140,22 +139,22 @@ func (c *Client) ConsumeGroup(topicName, group string, cfg GroupConfig) (*Member
 	m := &Member{client: c, group: group, name: cfg.Name, cfg: cfg, reader: reader}
 	m.resetMembership()
 	if m.name == "" {
-		host, _ := os.Hostname() // for people: without one the rest will do
+		host, _ := os.Hostname() // only for display, so it may be empty
 		m.name = fmt.Sprintf("%.200s-%s", host, rand.Text()[:8])
 	}
 	return m, nil
 }
 
-// GroupReset says where a consumer group is to go on.
+// GroupReset holds the options of ResetGroup.
 type GroupReset struct {
 	To Start
-	// Force ends the group's members; without it a group with members is refused.
+	// Force removes the group's members, which then rejoin. Without it, a group with members is not reset.
 	Force bool
-	// DryRun changes nothing.
+	// DryRun returns the result without changing the group.
 	DryRun bool
 }
 
-// ResetGroup puts a consumer group elsewhere, or makes it there. It returns that place, with how many records lie behind it.
+// ResetGroup sets a consumer group's position, and creates the group if necessary. It returns the new position and lag.
 func (c *Client) ResetGroup(ctx context.Context, topicName, group string, r GroupReset) (*malachiv1.ResetGroupResponse, error) {
 	at, err := c.Consume(topicName, ConsumeConfig{From: r.To})
 	if err == nil {

@@ -17,24 +17,23 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// pendingBatch is a batch that is being built, waits, or is in flight. It is reused.
+// pendingBatch is a batch that is open, queued or in flight. It is pooled.
 type pendingBatch struct {
 	builder  batch.Builder
 	entries  []entry
-	cost     int64 // of the client's buffer
+	cost     int64 // share of MaxBufferedBytes
 	sequence uint64
 	keyless  storage.Position
 	opened   time.Time
 	full     bool          // takes no more records
-	done     chan struct{} // made by flush; closed when all results are out
+	done     chan struct{} // created by flush; closed once all results are delivered
 	wire     []byte        // the built batch
 }
 
-// laneIdleTimeout is how long a lane keeps its goroutine, whose stack has grown to what a call needs, after the last batch.
+// laneIdleTimeout is how long an idle lane keeps its goroutine, to avoid growing a new stack for each batch.
 const laneIdleTimeout = 250 * time.Millisecond
 
-// lane is one producer's stream: a random id, rising sequences, one batch in flight. Its goroutine lives while there is something
-// to send, and a moment longer: it is started by whoever adds to a lane that has none.
+// lane is an idempotent producer with a random ID, increasing sequence numbers and one batch in flight. Its goroutine starts on demand and exits after laneIdleTimeout.
 type lane struct {
 	topic   *topic
 	index   uint32
@@ -43,21 +42,21 @@ type lane struct {
 
 	mu        sync.Mutex
 	next      uint64          // sequence of the next batch
-	blocked   bool            // for the lane that it has a half of: see halve.go
+	blocked   bool            // waiting for its parent: see lanesplit.go
 	queue     []*pendingBatch // oldest first; only the last may be open
 	inFlight  *pendingBatch
 	running   bool          // there is a goroutine
-	idle      bool          // which waits for a kick
+	idle      bool          // the goroutine is waiting for a kick
 	holds     int           // callers that are still adding: the open batch waits for them
 	kick      chan struct{} // wakes a lingering goroutine
 	scratch   scratch
-	outgoing  malachiv1.ProduceRequest // of the goroutine
-	preferred *server                  // of the goroutine: the one that serves the lane's range, if a broker has said so
+	outgoing  malachiv1.ProduceRequest // owned by the goroutine
+	preferred *server                  // the range's primary, if known; owned by the goroutine
 
-	slice             storage.Slice            // whose keys it has; not of a keyless one
-	children          atomic.Pointer[[2]*lane] // that have its keys from now on. Written with mu held
-	spansRanges       bool                     // of the goroutine: a batch lay in several ranges
-	hadUnknownOutcome bool                     // of the goroutine: an attempt had no answer, and may still be on its way
+	slice             storage.Slice            // the lane's keys; unused if keyless
+	children          atomic.Pointer[[2]*lane] // set by a split, with mu held
+	spansRanges       bool                     // a batch spanned ranges; owned by the goroutine
+	hadUnknownOutcome bool                     // a request may still arrive; owned by the goroutine
 }
 
 func newLane(t *topic, index uint32, keyless bool) *lane {
@@ -68,7 +67,7 @@ func newLane(t *topic, index uint32, keyless bool) *lane {
 	return l
 }
 
-// addRecord copies r into the open batch, and starts the lane if nobody holds it.
+// addRecord copies r into the open batch, and starts the lane unless it is held.
 func (l *lane) addRecord(r *Record, e entry) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -105,7 +104,7 @@ func (l *lane) addRecord(r *Record, e entry) error {
 	return nil
 }
 
-// openBatch gives the batch that takes records now.
+// openBatch returns the batch that accepts records, creating it if necessary.
 func (l *lane) openBatch() *pendingBatch {
 	if n := len(l.queue); n > 0 && !l.queue[n-1].full {
 		return l.queue[n-1]
@@ -118,7 +117,7 @@ func (l *lane) openBatch() *pendingBatch {
 	return p
 }
 
-// sealBatch ends the open batch. The next keyless lane takes over, so that several are in flight at once.
+// sealBatch closes p to new records. Keyless records move to the next lane, so that several batches are in flight.
 func (l *lane) sealBatch(p *pendingBatch) {
 	p.full = true
 	if l.keyless {
@@ -134,7 +133,7 @@ func (l *lane) kickLocked() {
 	}
 }
 
-// hold keeps the open batch back until release, unless it is full: more is coming at once.
+// hold delays the open batch until release or until it is full, while a caller adds more records.
 func (l *lane) hold() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -162,8 +161,7 @@ func (l *lane) startLocked() {
 	}
 }
 
-// flush sends the open batch without lingering and returns what is closed when the last record of now has its result; nil if
-// there is none.
+// flush sends the open batch without lingering. The returned channel is closed when all current records have a result, and is nil if there are none.
 func (l *lane) flush() <-chan struct{} {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -184,8 +182,7 @@ func (l *lane) flush() <-chan struct{} {
 	return last.done
 }
 
-// run sends batch after batch until the lane has been empty for a while. The context ends when the client gives up, or has
-// nothing left.
+// run sends batches until the lane is idle or the client closes.
 func (l *lane) run(ctx context.Context) {
 	t := time.NewTimer(time.Hour)
 	defer t.Stop()
@@ -199,7 +196,7 @@ func (l *lane) run(ctx context.Context) {
 	}
 }
 
-// awaitBatch waits for a batch, and while it lingers, and makes it the one in flight. Nil: the goroutine is to end. t is its timer.
+// awaitBatch waits until a batch is ready and marks it in flight. It returns nil when the goroutine should exit.
 func (l *lane) awaitBatch(ctx context.Context, t *time.Timer) *pendingBatch {
 	for expired := false; ; {
 		l.mu.Lock()
@@ -238,7 +235,7 @@ func (l *lane) awaitBatch(ctx context.Context, t *time.Timer) *pendingBatch {
 	}
 }
 
-// markInFlight takes p off the queue's front.
+// markInFlight dequeues p, which must be the oldest batch.
 func (l *lane) markInFlight(p *pendingBatch) {
 	if !p.full {
 		l.sealBatch(p)
@@ -248,10 +245,10 @@ func (l *lane) markInFlight(p *pendingBatch) {
 	l.inFlight = p
 }
 
-// errPerRecord stands for the failures that the records of a batch have each for itself: see entry.failed. It never leaves the lane.
-var errPerRecord = errors.New("each record failed for itself")
+// errPerRecord means that each record's error is in entry.failed. Applications never see it.
+var errPerRecord = errors.New("records failed individually")
 
-// completeBatch ends a batch with what became of the records that are left in it.
+// completeBatch delivers r to the remaining records of p and recycles p.
 func (l *lane) completeBatch(p *pendingBatch, r Result) {
 	l.topic.client.completeEntries(p.entries, p.cost, r)
 	l.mu.Lock()
@@ -274,7 +271,7 @@ func (l *lane) completeBatch(p *pendingBatch, r Result) {
 	l.topic.client.bufs.Put(p)
 }
 
-// completeEntries gives the buffer back, then the results: a function that produces anew must find room.
+// completeEntries releases buffer space before it delivers results, so that a callback can produce again.
 func (c *Client) completeEntries(entries []entry, cost int64, r Result) {
 	c.bytes.Release(cost)
 	c.records.Release(int64(len(entries)))
@@ -287,7 +284,7 @@ func (c *Client) completeEntries(entries []entry, cost int64, r Result) {
 	}
 }
 
-// sendWithRetries tries until it is written, can't be, or the time is over.
+// sendWithRetries sends p until it is stored, fails permanently or times out.
 func (l *lane) sendWithRetries(ctx context.Context, p *pendingBatch) Result {
 	c := l.topic.client
 	if ctx.Err() != nil {
@@ -296,10 +293,10 @@ func (l *lane) sendWithRetries(ctx context.Context, p *pendingBatch) Result {
 	if err := l.encodeBatch(p); err != nil {
 		return Result{Err: fmt.Errorf("produce: %w", err)}
 	}
-	deadline := p.opened.Add(c.cfg.DeliveryTimeout) // waiting behind others counts
+	deadline := p.opened.Add(c.cfg.DeliveryTimeout) // includes the time in the queue
 	if !time.Now().Before(deadline) {
 		return Result{Err: &Error{Op: "produce", Code: connect.CodeDeadlineExceeded, Reason: malachiv1.Reason_DEADLINE, local: true,
-			Message: "not sent: the time was over while it waited behind others"}}
+			Message: "not sent: delivery timeout expired while the batch was queued"}}
 	}
 	pause := c.backoff()
 	for {
@@ -315,7 +312,7 @@ func (l *lane) sendWithRetries(ctx context.Context, p *pendingBatch) Result {
 			return Result{Err: errPerRecord}
 		}
 		c.brokers.recordFailure(to, e)
-		l.preferred = nil // the others know who serves the range now
+		l.preferred = nil // another broker knows the new primary
 		if !pause.wait(ctx, e.RetryDelay, deadline) {
 			if ctx.Err() != nil {
 				return Result{Err: errors.Join(ErrClosed, p.combineOutcomes(e))}
@@ -325,15 +322,14 @@ func (l *lane) sendWithRetries(ctx context.Context, p *pendingBatch) Result {
 	}
 }
 
-// encodeBatch makes the batch that is sent, of what is in the builder.
+// encodeBatch encodes p into the lane's request.
 func (l *lane) encodeBatch(p *pendingBatch) (err error) {
 	p.wire, err = p.builder.Build(p.wire[:0], batch.Options{Codec: l.topic.client.codec, Producer: l.id, Sequence: p.sequence})
 	l.outgoing.Batches[0] = p.wire
 	return err
 }
 
-// sendOnce sends the lane's request once. It ends at the deadline too: who gave a time wants an answer by then. If it fails, the records that are left
-// in the batch have noted why.
+// sendOnce makes one attempt, bounded by deadline. On failure it records the error in the batch's remaining entries.
 func (l *lane) sendOnce(ctx context.Context, s *server, p *pendingBatch, deadline time.Time) (Result, *Error) {
 	r, err := l.callProduce(ctx, s, len(p.entries), deadline)
 	if err == nil && r.GetError() != nil {
@@ -362,7 +358,7 @@ func storedResult(at *timestamppb.Timestamp, duplicate bool) Result {
 	return out
 }
 
-// callProduce sends the request and gives the one result that an answer must have.
+// callProduce sends the lane's request and validates its single result.
 func (l *lane) callProduce(ctx context.Context, s *server, records int, deadline time.Time) (*malachiv1.ProduceResult, *Error) {
 	ctx, cancel := context.WithTimeout(ctx, min(l.topic.client.cfg.RequestTimeout, time.Until(deadline)))
 	defer cancel()
@@ -376,13 +372,13 @@ func (l *lane) callProduce(ctx context.Context, s *server, records int, deadline
 	}
 	r := resp.GetResults()[0]
 	if r.GetError() == nil && (int(r.GetRecordCount()) != records || r.GetIndex() != 0) {
-		return nil, invalidResponse("result speaks for %d records at batch %d, sent were %d", r.GetRecordCount(), r.GetIndex(), records)
+		return nil, invalidResponse("result covers %d records of batch %d, but %d were sent", r.GetRecordCount(), r.GetIndex(), records)
 	}
 	return r, nil
 }
 
-// invalidResponse is an answer that makes no sense: what became of the batch nobody knows, and asking again would not tell.
+// invalidResponse returns a non-retryable error with an unknown outcome.
 func invalidResponse(format string, args ...any) *Error {
-	return &Error{Op: "produce", Code: connect.CodeInternal, Message: "strange answer: " + fmt.Sprintf(format, args...), OutcomeUnknown: true,
+	return &Error{Op: "produce", Code: connect.CodeInternal, Message: "invalid response: " + fmt.Sprintf(format, args...), OutcomeUnknown: true,
 		local: true}
 }

@@ -7,10 +7,9 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// A batch may lie in several ranges, of which some write their part and others do not. What is written is done with, the rest is sent again: under
-// the same producer id and sequence, so that a broker cuts it into the same parts as before.
+// A batch may span ranges, and only some of its parts may be stored. The rest is retried with the same producer ID and sequence number, so that the broker divides it into the same parts.
 
-// recordFailure notes why an attempt has not written the records that are left.
+// recordFailure records err for all remaining records.
 func (p *pendingBatch) recordFailure(err *Error) {
 	unsure := withUnknownOutcome(err)
 	for i := range p.entries {
@@ -18,7 +17,7 @@ func (p *pendingBatch) recordFailure(err *Error) {
 	}
 }
 
-// recordFailure notes why an attempt has not written the record. What an earlier one may have written stays unknown: unsure is err with that said.
+// recordFailure records err. If an earlier attempt had an unknown outcome it records unsure, which is err with OutcomeUnknown set.
 func (e *entry) recordFailure(err, unsure *Error) {
 	if e.failed != nil && e.failed.OutcomeUnknown {
 		err = unsure
@@ -26,7 +25,7 @@ func (e *entry) recordFailure(err, unsure *Error) {
 	e.failed = err
 }
 
-// withUnknownOutcome is an error that says that the outcome is unknown.
+// withUnknownOutcome returns err with OutcomeUnknown set, without modifying err.
 func withUnknownOutcome(err *Error) *Error {
 	if err.OutcomeUnknown {
 		return err
@@ -36,7 +35,7 @@ func withUnknownOutcome(err *Error) *Error {
 	return &out
 }
 
-// combineOutcomes is err, with the outcome unknown if that of any record is.
+// combineOutcomes returns err, with OutcomeUnknown set if any record's outcome is unknown.
 func (p *pendingBatch) combineOutcomes(err *Error) *Error {
 	for i := range p.entries {
 		if f := p.entries[i].failed; f != nil && f.OutcomeUnknown {
@@ -46,20 +45,19 @@ func (p *pendingBatch) combineOutcomes(err *Error) *Error {
 	return err
 }
 
-// partOutcome is what became of a part.
+// partOutcome is the result for the records of a batch that belong to one range.
 type partOutcome struct {
 	result        Result
-	failed        *Error // nil: it is written
-	failedUnknown *Error // the same with the outcome unknown
+	failed        *Error // nil if stored
+	failedUnknown *Error // failed, with OutcomeUnknown set
 	done          []entry
 	cost          int64 // of done
 }
 
-// needsRetry reports whether the part is to be sent again.
+// needsRetry reports whether the part failed with a temporary error.
 func (f *partOutcome) needsRetry() bool { return f.failed != nil && f.failed.Temporary() }
 
-// applyPartResults gives the records of a batch that was cut what became of their part, and leaves in p those that another attempt may write. The error is the one
-// that decides about that attempt.
+// applyPartResults completes the records whose part has a final result, and leaves the others in p. It returns a temporary error if p must be retried.
 func (l *lane) applyPartResults(p *pendingBatch, parts []*malachiv1.ProducePart) (Result, *Error) {
 	of, err := mapRecordsToParts(parts, len(p.entries))
 	l.spansRanges = l.spansRanges || len(parts) > 1
@@ -91,29 +89,29 @@ func (l *lane) applyPartResults(p *pendingBatch, parts []*malachiv1.ProducePart)
 	return Result{}, next
 }
 
-// mapRecordsToParts gives the part of each of n records. Each must have one.
+// mapRecordsToParts returns the part index of each of n records. Each must be in exactly one part.
 func mapRecordsToParts(parts []*malachiv1.ProducePart, n int) ([]int, *Error) {
 	of, found := slices.Repeat([]int{-1}, n), 0
 	for i, part := range parts {
 		for _, at := range part.GetRecordIndexes() {
 			if at < 0 || int(at) >= n || of[at] >= 0 {
-				return nil, invalidResponse("part %d speaks for record %d of %d, or another part does too", i, at, n)
+				return nil, invalidResponse("part %d lists record %d of %d, which is out of range or listed twice", i, at, n)
 			}
 			of[at] = i
 			found++
 		}
 	}
 	if found != n {
-		return nil, invalidResponse("the parts speak for %d records, sent were %d", found, n)
+		return nil, invalidResponse("the parts cover %d records, but %d were sent", found, n)
 	}
 	return of, nil
 }
 
-// rebuildForRetry builds the batch anew of the records that are to be sent again, and gives the others to their fate.
+// rebuildForRetry re-encodes p with the records to retry, and moves the others to their partOutcome.
 func (l *lane) rebuildForRetry(p *pendingBatch, outcomeOf func(i int) *partOutcome) *Error {
 	var d batch.Decoder
 	if _, err := d.Open(p.wire); err != nil {
-		return invalidResponse("a batch that was sent does not decode: %v", err)
+		return invalidResponse("decode the sent batch: %v", err)
 	}
 	p.builder.Reset()
 	var left []entry
@@ -130,16 +128,16 @@ func (l *lane) rebuildForRetry(p *pendingBatch, outcomeOf func(i int) *partOutco
 			continue
 		}
 		if err := p.builder.Add(&r, p.keyless); err != nil {
-			return invalidResponse("a part of a batch does not fit one: %v", err)
+			return invalidResponse("rebuild the batch: %v", err)
 		}
 		left = append(left, e)
 	}
 	if d.Err() != nil {
-		return invalidResponse("a batch that was sent does not decode: %v", d.Err())
+		return invalidResponse("decode the sent batch: %v", d.Err())
 	}
 	if len(left) > 0 {
 		if err := l.encodeBatch(p); err != nil {
-			return invalidResponse("a part of a batch does not encode: %v", err)
+			return invalidResponse("encode the rebuilt batch: %v", err)
 		}
 	}
 	clear(p.entries)

@@ -14,20 +14,18 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// Record is one record, to write or read.
+// Record is a message in a topic.
 type Record struct {
-	// Key is nil for none; empty is another key. Records of one key keep their order.
+	// Key determines the range. Records with the same key keep their order. Nil means no key, which differs from an empty key.
 	Key   []byte
 	Value []byte
 	// Headers keep their order and may repeat a key.
 	Headers []Header
-	// Time is the producer's time, to the nanosecond. Zero means now when writing; a time that does not fit 64 bits of
-	// nanoseconds around 1970 is refused.
+	// Time is the producer's timestamp, and defaults to the current time. It must fit in an int64 of Unix nanoseconds.
 	Time time.Time
-	// AppendTime is when the broker took it: set when reading, ignored when writing.
+	// AppendTime is when the broker accepted the record. Produce ignores it.
 	AppendTime time.Time
-	// ID is the same however often the record is read, and also where it was stored twice because its range did not know its producer any more. Set when reading with
-	// ConsumeConfig.IDs, ignored when writing.
+	// ID identifies the record across redeliveries, and across a duplicate stored after the deduplication window. It is set only with ConsumeConfig.IDs. Produce ignores it.
 	ID string
 }
 
@@ -37,21 +35,17 @@ type Header struct {
 	Value []byte
 }
 
-// Result is what became of one record.
+// Result is the outcome of producing one record.
 type Result struct {
-	// Err is nil if the record is on stable storage. Else *Error, ErrClosed, or a record's own fault (ErrTooLarge,
-	// ErrInvalid).
+	// Err is nil if the record is durable. Otherwise it is an *Error, or wraps ErrClosed, ErrTooLarge or ErrInvalid.
 	Err error
-	// AppendTime is when the broker took the record.
+	// AppendTime is when the broker accepted the record.
 	AppendTime time.Time
-	// Duplicate: an earlier attempt had written it.
+	// Duplicate is true if an earlier attempt had already stored the record.
 	Duplicate bool
 }
 
-// Produce writes the records and returns nil when all are on stable storage. The slices are copied; they may be reused after it
-// returns. Records that break a limit fail the call before any is sent. If one of one record fails its error is returned, of
-// several a *Failures. When ctx ends, records that were taken in may still be written: their error wraps ErrOutcomeUnknown and
-// ctx's.
+// Produce writes records and returns nil once all are durable. It copies them, so their slices may be reused afterwards. If a record exceeds a limit, none is sent. A call with one record returns that record's error, and a call with several returns *Failures. If ctx ends, buffered records may still be stored, and the error wraps both ErrOutcomeUnknown and the error of ctx.
 func (c *Client) Produce(ctx context.Context, topicName string, records ...Record) error {
 	if len(records) == 0 {
 		return nil
@@ -96,11 +90,9 @@ func (c *Client) Produce(ctx context.Context, topicName string, records ...Recor
 	return w.result(len(records))
 }
 
-// ProduceAsync takes the record in and returns; then is called once with the result, unless ProduceAsync returned an error. It
-// blocks while the client's buffer is full, and at the first use of a topic. ctx bounds that wait and nothing else. The record is
-// copied.
+// ProduceAsync copies a record into the buffer and returns. It blocks while the buffer is full and on the first use of a topic; ctx bounds only that wait.
 //
-// then runs on the lane's goroutine: it must not wait for anything of this client. It may be nil for who does not want to know.
+// Unless ProduceAsync returns an error, it calls then exactly once with the result. The callback may be nil. It runs on the lane's goroutine and must not block on the client.
 func (c *Client) ProduceAsync(ctx context.Context, topicName string, record Record, then func(Result)) error {
 	if err := validateRecord(&record); err != nil {
 		return err
@@ -117,7 +109,7 @@ var (
 	latestTime   = time.Unix(0, 1<<63-1)
 )
 
-// validateRecord holds r against the limits, so that a bad record is refused before anything is done.
+// validateRecord checks r against the record limits.
 func validateRecord(r *Record) error {
 	n := len(r.Key) + len(r.Value)
 	if len(r.Headers) > 0 {
@@ -169,12 +161,12 @@ func (w *waiter) result(of int) error {
 	return &Failures{Failed: w.failures, Of: of}
 }
 
-// entry is one record's way back.
+// entry routes a record's result to its caller.
 type entry struct {
 	then   func(Result)
 	waiter *waiter
 	index  int32
-	failed *Error // by its latest attempt, if there was one
+	failed *Error // error of the latest attempt
 }
 
 func (e *entry) deliverResult(r Result) {
@@ -190,7 +182,7 @@ func (e *entry) deliverResult(r Result) {
 	}
 }
 
-// topic is one topic's lanes. Those of its opening stay, and may have given their keys to others: see halve.go.
+// topic holds a topic's initial lanes, which may since have split: see lanesplit.go.
 type topic struct {
 	client *Client
 	name   string
@@ -201,11 +193,11 @@ type topic struct {
 	shift        int     // position >> shift is the keyed lane
 	keyless      []*lane
 	turn         atomic.Uint32 // which keyless lane collects now
-	orderedLane  *lane         // takes the records without a key instead, if they keep their order, or has given them on
-	orderedSlice storage.Slice // where these live
+	orderedLane  *lane         // with KeylessInOrder, it or a descendant gets keyless records
+	orderedSlice storage.Slice // with KeylessInOrder, the position of keyless records
 }
 
-// openLanes learns the topic's ranges and cuts the lanes.
+// openLanes fetches the topic's ranges and creates matching lanes.
 func (t *topic) openLanes(ctx context.Context) error {
 	depth := bits.Len(uint(t.client.cfg.Lanes - 1))
 	routes, err := t.client.fetchRoutes(ctx, t.name)
@@ -232,7 +224,7 @@ func (t *topic) openLanes(ctx context.Context) error {
 	return nil
 }
 
-// fetchRoutes asks for the ranges of a topic, and learns the brokers.
+// fetchRoutes returns a topic's ranges, and discovers brokers as a side effect.
 func (c *Client) fetchRoutes(ctx context.Context, topicName string) ([]*malachiv1.Route, error) {
 	var resp *malachiv1.GetRoutesResponse
 	err := c.retry(ctx, "get routes", c.cfg.RequestTimeout, func(ctx context.Context, s *server) (err error) {
@@ -246,7 +238,7 @@ func (c *Client) fetchRoutes(ctx context.Context, topicName string) ([]*malachiv
 	return resp.GetRoutes(), err
 }
 
-// heldLanes are lanes that hold back their records until the caller has added its last.
+// heldLanes are the lanes that wait for a caller to add its last record.
 type heldLanes []*lane
 
 func (ls *heldLanes) hold(l *lane) {
@@ -310,7 +302,7 @@ func (t *topic) laneOf(r *Record) *lane {
 	return t.keyed[uint64(p)>>t.shift].findOwner(p) // a shift by 64 gives 0: the only lane
 }
 
-// bufferCost is what a record takes of MaxBufferedBytes.
+// bufferCost returns a record's share of MaxBufferedBytes.
 func bufferCost(r *Record) int {
 	n := entryCost + len(r.Key) + len(r.Value)
 	for i := range r.Headers {
@@ -319,7 +311,7 @@ func bufferCost(r *Record) int {
 	return n
 }
 
-// flush makes every lane send what it has, and returns what ends when that is done.
+// flush flushes all lanes and returns the channels to wait on.
 func (t *topic) flush() []<-chan struct{} {
 	select {
 	case <-t.ready:
@@ -339,13 +331,13 @@ func (t *topic) flush() []<-chan struct{} {
 	return out
 }
 
-// scratch is a lane's room for turning a record into the codec's form.
+// scratch holds the reusable buffers of convertRecord.
 type scratch struct {
 	headers []batch.RecordHeader
 	keys    []byte
 }
 
-// convertRecord gives r in the codec's form; what it returns is good until the next call.
+// convertRecord returns r as a batch.Record, which is valid until the next call.
 func (s *scratch) convertRecord(r *Record) batch.Record {
 	t := r.Time
 	if t.IsZero() {
@@ -354,7 +346,7 @@ func (s *scratch) convertRecord(r *Record) batch.Record {
 	s.headers, s.keys = s.headers[:0], s.keys[:0]
 	for i := range r.Headers {
 		at := len(s.keys)
-		s.keys = append(s.keys, r.Headers[i].Key...) // if it moves, the keys before keep the old memory
+		s.keys = append(s.keys, r.Headers[i].Key...) // earlier keys stay valid if this reallocates
 		s.headers = append(s.headers, batch.RecordHeader{Key: s.keys[at:], Value: r.Headers[i].Value})
 	}
 	return batch.Record{Key: r.Key, Value: r.Value, Headers: s.headers, Time: storage.Time(t.UnixNano())}

@@ -10,23 +10,22 @@ import (
 	"strings"
 )
 
-// Errors of a client and a server that disagree on transport security, to compare with errors.Is.
+// TLS configuration errors, to compare with errors.Is.
 var (
-	// ErrWantsTLS: the server speaks TLS, and its URL says http.
+	// ErrWantsTLS: the broker requires TLS, but its URL is http.
 	ErrWantsTLS = errors.New("the server speaks TLS: call it with https://")
-	// ErrSpeaksNoTLS: the server does not speak TLS, and its URL says https.
+	// ErrSpeaksNoTLS: the broker does not use TLS, but its URL is https.
 	ErrSpeaksNoTLS = errors.New("the server does not speak TLS: call it with http://")
-	// ErrUntrusted: the server's certificate is not of an authority that this client knows (Config.TLS).
+	// ErrUntrusted: the broker's certificate is not signed by a CA that Config.TLS trusts.
 	ErrUntrusted = errors.New("the server's certificate is not trusted")
-	// ErrOtherName: the server's certificate is not for the host that its URL names.
+	// ErrOtherName: the broker's certificate does not match the host name in its URL.
 	ErrOtherName = errors.New("the server's certificate is for another name")
 )
 
-// errHalfRead: the server ran out of time before it had read the first line of a request, as one that was stopped for a while does on a connection that was made
-// before. It has done nothing, and the connection is closed: the call is tried again as after any that broke.
-var errHalfRead = errors.New("the server gave the connection up before it had read the request")
+// errHalfRead: the broker timed out before reading the request line, as happens after its process was paused. It applied nothing, so the call is retried.
+var errHalfRead = errors.New("the broker closed the connection before it read the request")
 
-// diagnosingTransport says in plain words what else shows as a connection that breaks or an answer that makes no sense.
+// diagnosingTransport turns TLS mismatches and plain-text HTTP errors into errors that name the cause.
 type diagnosingTransport struct{ next *http.Transport }
 
 // RoundTrip implements http.RoundTripper.
@@ -44,7 +43,7 @@ func (t diagnosingTransport) RoundTrip(r *http.Request) (*http.Response, error) 
 		}
 	}
 	if kind := res.Header.Get("Content-Type"); res.StatusCode == http.StatusBadRequest && (kind == "" || strings.HasPrefix(kind, "text/plain")) {
-		// So do Go's servers answer, on a connection that they close. No answer of a broker has this type, or none.
+		// This response comes from net/http itself: API responses always have another content type.
 		b, rerr := io.ReadAll(io.LimitReader(res.Body, 1<<10))
 		if err := errors.Join(rerr, res.Body.Close()); err != nil {
 			return nil, err
@@ -60,7 +59,7 @@ func (t diagnosingTransport) RoundTrip(r *http.Request) (*http.Response, error) 
 	return res, nil
 }
 
-// classifyTLSError adds to an error of a handshake what it means.
+// classifyTLSError wraps a handshake error in the matching sentinel.
 func classifyTLSError(err error) error {
 	var verify *tls.CertificateVerificationError
 	var unknown x509.UnknownAuthorityError
@@ -68,7 +67,7 @@ func classifyTLSError(err error) error {
 	switch {
 	case errors.Is(err, http.ErrSchemeMismatch), errors.As(err, new(tls.RecordHeaderError)):
 		return fmt.Errorf("%w (%w)", ErrSpeaksNoTLS, err)
-	case errors.As(err, &name): // first: a verification error holds it
+	case errors.As(err, &name): // first, because a verification error wraps it
 		return fmt.Errorf("%w: %w", ErrOtherName, err)
 	case errors.As(err, &verify), errors.As(err, &unknown):
 		return fmt.Errorf("%w: %w", ErrUntrusted, err)

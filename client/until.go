@@ -5,10 +5,10 @@ import (
 	"time"
 )
 
-// findEndTimeout is how long a consumer that reads to the end looks for where that is. Without an answer it ends where nothing more comes.
+// findEndTimeout bounds the lookup of a topic's end. After that, ExitAtEnd stops when the consumer has caught up.
 const findEndTimeout = 3 * time.Second
 
-// findEnd turns the place where the iteration ends into a cursor.
+// findEnd resolves the end of the iteration to a cursor.
 func (c *Consumer) findEnd(ctx context.Context) error {
 	if !c.cfg.ExitAtEnd || c.end != "" {
 		return nil
@@ -27,7 +27,7 @@ func (c *Consumer) findEnd(ctx context.Context) error {
 	}
 	attempt := c.client.cfg.RequestTimeout
 	if !explicit {
-		attempt = min(attempt, findEndTimeout/3) // so that a second broker is asked, too
+		attempt = min(attempt, findEndTimeout/3) // leaves time to try another broker
 	}
 	place := &Consumer{client: c.client, topic: c.topic, start: start, cursor: cursor, done: done}
 	if err := place.resolveStart(ctx, attempt); err != nil && explicit {

@@ -1,5 +1,4 @@
-// Package clienttest runs a real Malachi broker inside a test: the same code, disk and wire as in production, on a temporary folder and free
-// loopback ports.
+// Package clienttest runs a real Malachi broker inside a test, in a temporary directory and on free loopback ports.
 package clienttest
 
 import (
@@ -14,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/services/broker"
 )
 
-// Server is a running broker. It is stopped when its test ends. Safe for concurrent use, but for Restart and Stop.
+// Server is a running broker. It is safe for concurrent use, except for Restart and Stop.
 type Server struct {
 	dir string
 	cfg broker.Config
@@ -25,7 +24,7 @@ type Server struct {
 	done     chan error
 }
 
-// Start runs a broker on a new folder. It fails the test if that is not possible.
+// Start runs a broker in a new directory until the test ends. It fails the test on error.
 func Start(t testing.TB) *Server {
 	t.Helper()
 	s, err := Open(t.TempDir(), slog.New(slog.DiscardHandler))
@@ -40,7 +39,7 @@ func Start(t testing.TB) *Server {
 	return s
 }
 
-// Open runs a broker on a folder of the caller's, outside of a test: for examples and TestMain. Stop it.
+// Open runs a broker in dir, for examples and TestMain. The caller must call Stop.
 func Open(dir string, log *slog.Logger) (*Server, error) {
 	s := &Server{dir: dir, log: log, cfg: broker.Config{
 		Data: dir, API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0", Gossip: "127.0.0.1:0", Bootstrap: true, Vnodes: 4,
@@ -79,7 +78,7 @@ func (s *Server) Stop() error {
 	return <-s.done
 }
 
-// Restart drains the broker and starts it again on its folder and addresses.
+// Restart stops the broker and starts it again with the same directory and addresses.
 func (s *Server) Restart() error {
 	if err := s.Stop(); err != nil {
 		return err

@@ -5,13 +5,12 @@ import (
 	"slices"
 )
 
-// arrange gives each member as many positions as the others, or one more, and moves as few as it can. What has no owner is given at once, the rest when its owner
-// gives it up.
+// rebalance spreads the positions evenly over the members, and moves as few as possible. An unowned position is assigned immediately, any other when its owner releases it.
 func (e *edit) arrange() {
 	if len(e.Members) == 0 {
 		return
 	}
-	to := make([]MemberID, len(e.Positions)) // who is to have each
+	to := make([]MemberID, len(e.Positions)) // target owner of each position
 	has := map[MemberID]int{}
 	for i, p := range e.Positions {
 		if to[i] = p.Next; to[i].IsZero() {
@@ -26,7 +25,7 @@ func (e *edit) arrange() {
 			free = append(free, i)
 		}
 	}
-	// Of those who have too many, first what they do not read yet, then the last.
+	// Take from overloaded members: first their pending positions, then their last ones.
 	for _, reading := range []bool{false, true} {
 		for i := len(to) - 1; i >= 0; i-- {
 			if m := to[i]; !m.IsZero() && room[m] < 0 && (e.Positions[i].Owner == m) == reading {
@@ -37,7 +36,7 @@ func (e *edit) arrange() {
 		}
 	}
 	slices.Sort(free)
-	for _, i := range free { // who reads it still may keep it
+	for _, i := range free { // prefer the current owner
 		if m := e.Positions[i].Owner; !m.IsZero() && room[m] > 0 {
 			room[m]--
 			to[i] = m
@@ -59,7 +58,7 @@ func (e *edit) arrange() {
 	}
 }
 
-// room is how many positions more each member is to have, by how many it has. Those who have most get the ones that are over.
+// computeQuotas returns how many positions each member must gain, or lose if negative. The remainder goes to the members that already have most.
 func (e *edit) room(has map[MemberID]int) map[MemberID]int {
 	order := slices.Clone(e.Members)
 	slices.SortStableFunc(order, func(a, b Member) int { return cmp.Compare(has[b.ID], has[a.ID]) })
@@ -74,7 +73,7 @@ func (e *edit) room(has map[MemberID]int) map[MemberID]int {
 	return room
 }
 
-// want records who is to have a position.
+// setTarget records that p should belong to m.
 func (e *edit) want(p *Position, m MemberID) {
 	next := m
 	if m == p.Owner {

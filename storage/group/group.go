@@ -1,8 +1,6 @@
-// Package group is the state machine of a consumer group: its members, and for each part of the keyspace how far the group has worked it off and who does so.
+// Package group is the replicated state machine of a consumer group. It holds the members and, for each part of the keyspace, the committed position and its owner. It is pure, and brokers keep no other group state.
 //
-// It is pure and replicated: every broker applies the same changes to the same record, and no broker knows anything of a group beside that. Two rules keep a range from
-// having two readers. An owner keeps a position until it has given it up, has left, or was evicted. And it is evicted for a count of its beats that has stood still for a
-// session on record, while it stops by itself one session after it sent its last answered beat.
+// Two rules keep a range from having two consumers. An owner keeps a position until it releases it, leaves or is evicted. A member is evicted only if its replicated heartbeat count has not changed for a session timeout, while the member itself stops one session timeout after it sent its last acknowledged heartbeat.
 package group
 
 import (
@@ -15,13 +13,13 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// MemberID names one life of a member: 128 random bits, never used again. Zero is nobody.
+// MemberID identifies one membership with 128 random bits, and is never reused. Zero means no member.
 type MemberID [16]byte
 
-// IsZero reports whether it is nobody.
+// IsZero reports whether m means no member.
 func (m MemberID) IsZero() bool { return m == MemberID{} }
 
-// String is 32 lower-case hex digits; empty for nobody.
+// String returns 32 lower-case hex digits, or "" for the zero ID.
 func (m MemberID) String() string {
 	if m.IsZero() {
 		return ""
@@ -29,32 +27,32 @@ func (m MemberID) String() string {
 	return hex.EncodeToString(m[:])
 }
 
-// Member is one reader of the group.
+// Member is one consumer in a group.
 type Member struct {
 	ID MemberID
-	// Name is the reader's own word for itself. Joining again under it takes the place of who had it.
+	// Name is the member's static identity. A join with the same name replaces the member.
 	Name string
-	// Beats rises with each thing that the member does.
+	// Beats counts the member's heartbeats and commits.
 	Beats uint64
-	// SessionMS is for how many milliseconds it may be silent.
+	// SessionMS is the session timeout in milliseconds.
 	SessionMS uint32
 }
 
-// Position says that of a slice everything below an offset was worked off, and whose it is.
+// Position is the committed offset of a slice of the keyspace, and its owner.
 type Position struct {
 	frontier.Position
-	Owner MemberID // reads from here on; zero: nobody yet
-	Next  MemberID // gets it once the owner has given it up; zero: the owner keeps it
+	Owner MemberID // zero if unassigned
+	Next  MemberID // waiting for Owner to release it; zero if it is not revoked
 	Since uint64   // the generation in which the owner got it
 }
 
-// Group is the record of one group. It is immutable: whoever holds one may keep it and must not write to its slices.
+// Group is the state of one consumer group. It is immutable, including its slices.
 type Group struct {
-	Version    uint64       // rises with each change
-	Generation uint64       // rises when somebody gets or is to give up a position
+	Version    uint64       // incremented by each change
+	Generation uint64       // incremented when a position is assigned or revoked
 	Members    []Member     // in the order in which they joined
 	Positions  []Position   // a whole frontier, in keyspace order
-	Committed  storage.Time // when a position was moved last
+	Committed  storage.Time // when a position last advanced
 }
 
 // Limits of a group.
@@ -64,15 +62,15 @@ const (
 	MaxSessionMS = 600_000
 )
 
-// What a change is refused for. The record stays as it is.
+// Errors of Apply. The state is unchanged after each.
 var (
-	// ErrNoMember: the member has left, was evicted, or another one has taken its place.
+	// ErrNoMember: the member has left, or was evicted or replaced.
 	ErrNoMember = errors.New("not a member of the group")
-	// ErrNotOwner: a position that is not the member's.
+	// ErrNotOwner: the member does not own the position.
 	ErrNotOwner = errors.New("the range is not this member's")
-	// ErrMembers: the group has members, and nobody said that they are to be evicted.
+	// ErrMembers: the group has members, and Force is not set.
 	ErrMembers = errors.New("the group has members: stop them first, or force it")
-	// ErrAwake: the member has shown itself since the count for which it was to be evicted.
+	// ErrAwake: the member sent a heartbeat after its eviction was proposed.
 	ErrAwake = errors.New("the member is there")
 	// ErrNoGroup: there is no group of that name.
 	ErrNoGroup = errors.New("no such group")
@@ -81,23 +79,23 @@ var (
 // Kind says what a Change does.
 type Kind uint8
 
-// The kinds. The numbers stand in Raft logs and never change.
+// Kinds of changes. The numbers are stored in Raft logs and never change.
 const (
-	// Join makes a member, and the group if there is none.
+	// Join adds a member, and creates the group if necessary.
 	Join Kind = 1
-	// Act is a sign of life. It may move the member's positions and give them up.
+	// Act is a heartbeat. It may also commit and release positions.
 	Act Kind = 2
-	// Leave is Act, and ends the member.
+	// Leave commits like Act, and removes the member.
 	Leave Kind = 3
-	// Evict ends a member that was silent for its session.
+	// Evict removes a member whose session has expired.
 	Evict Kind = 4
-	// Reset puts the group elsewhere, and makes it if there is none.
+	// Reset sets the group's position, and creates the group if necessary.
 	Reset Kind = 5
-	// Delete forgets the group.
+	// Delete removes the group.
 	Delete Kind = 6
-	// Arrange gives out what a split or a merge has changed.
+	// Arrange rebalances after a split or merge.
 	Arrange Kind = 7
-	// Restore brings a group back, without members, in place of what there is.
+	// Restore replaces the group with one from a backup, without members.
 	Restore Kind = 8
 )
 
@@ -109,25 +107,25 @@ type Change struct {
 	// Name and SessionMS are the new member's (Join).
 	Name      string
 	SessionMS uint32
-	// Start is where a group begins (Join: if it is made), or goes on (Reset, Restore): a whole frontier.
+	// Start is a complete frontier: the position of a new group (Join), or the new position (Reset, Restore).
 	Start []frontier.Position
-	// Worked is up to where the member has worked off positions that it has had since Generation or before (Act, Leave).
+	// Worked lists commits for positions that the member has owned since Generation or earlier (Act, Leave).
 	Worked     []Worked
-	Generation uint64 // also the one that the group had (Restore)
-	// Beats is the count that has stood still (Evict).
+	Generation uint64 // for Restore, the generation in the backup
+	// Beats is the heartbeat count that has not changed (Evict).
 	Beats uint64
 	// Force evicts the members (Reset, Delete).
 	Force bool
 }
 
-// Worked is a place up to which a member has worked a position off.
+// Worked is an offset up to which a member has processed a range.
 type Worked struct {
 	frontier.Position
-	// Idle: it has nothing from there on in hand, so the position may be given to another one.
+	// Idle means that the member holds no later records, so the position may be released.
 	Idle bool
 }
 
-// Apply returns the record after a change; g is nil if there is no group, and so is the result if there is none any more. With an error nothing has changed.
+// Apply returns the state after a change, without modifying g. A nil group, as argument or result, is one that does not exist.
 func Apply(g *Group, c *Change, v frontier.View) (*Group, error) {
 	switch {
 	case c.Kind == Restore:
@@ -160,7 +158,7 @@ func Apply(g *Group, c *Change, v frontier.View) (*Group, error) {
 	return g, nil
 }
 
-// edit is a change that is being made to a copy of the record.
+// edit applies a change to a copy of the state.
 type edit struct {
 	*Group
 	topic      frontier.View
@@ -184,7 +182,7 @@ func (e *edit) change(c *Change) error {
 	return fmt.Errorf("change of kind %d: %w", c.Kind, storage.ErrInvalid)
 }
 
-// member is a change by a member, or of one.
+// applyToMember applies Act, Leave or Evict.
 func (e *edit) member(c *Change) error {
 	i := slices.IndexFunc(e.Members, func(m Member) bool { return m.ID == c.Member })
 	if i < 0 {
@@ -214,7 +212,7 @@ func (e *edit) join(c *Change) error {
 		return fmt.Errorf("member or session: %w", storage.ErrInvalid)
 	}
 	if e.Version == 0 {
-		if len(c.Start) == 0 { // it was there when its place was looked for
+		if len(c.Start) == 0 { // the group was deleted after the proposer looked it up
 			return ErrNoGroup
 		}
 		if err := e.begin(c.Start); err != nil {
@@ -222,7 +220,7 @@ func (e *edit) join(c *Change) error {
 		}
 	}
 	if slices.ContainsFunc(e.Members, func(m Member) bool { return m.ID == c.Member }) {
-		return nil // the same join again
+		return nil // a retried join
 	}
 	i := -1
 	if c.Name != "" {
@@ -238,7 +236,7 @@ func (e *edit) join(c *Change) error {
 	return nil
 }
 
-// begin puts the group at a whole frontier that is nobody's.
+// setFrontier replaces all positions with a complete, unowned frontier.
 func (e *edit) begin(at []frontier.Position) error {
 	if len(at) == 0 {
 		return fmt.Errorf("no positions: %w", storage.ErrInvalid)
@@ -250,7 +248,7 @@ func (e *edit) begin(at []frontier.Position) error {
 	if err := f.Fit(e.topic); err != nil {
 		return err
 	}
-	f.Recover(e.topic) // members that are told each for his part would come into one range at several places
+	f.Recover(e.topic) // per-member recovery would enter one range at several offsets
 	if err := f.Check(); err != nil {
 		return err
 	}
@@ -270,7 +268,7 @@ func (e *edit) reset(c *Change) error {
 	return e.begin(c.Start)
 }
 
-// end takes a member out. Its positions are the heir's, or nobody's.
+// removeMember removes member i. Its positions go to heir, which may be zero.
 func (e *edit) end(i int, heir MemberID) {
 	gone := e.Members[i].ID
 	e.Members = slices.Delete(e.Members, i, i+1)
@@ -288,13 +286,13 @@ func (e *edit) end(i int, heir MemberID) {
 	}
 }
 
-// give makes the next owner of a position its owner.
+// transferOwnership makes p.Next the owner of p.
 func (e *edit) give(p *Position) {
 	p.Owner, p.Next, p.Since = p.Next, MemberID{}, e.Generation+1
 	e.reassigned = true
 }
 
-// Part is the part of a group's frontier whose positions are chosen.
+// Part returns the positions of g for which chosen is true.
 func Part(g *Group, chosen func(*Position) bool) frontier.Frontier {
 	var f frontier.Frontier
 	for i := range g.Positions {
@@ -306,7 +304,7 @@ func Part(g *Group, chosen func(*Position) bool) frontier.Frontier {
 	return f
 }
 
-// SamePart reports whether a member has the same part of the keyspace in two records of its group, and is to give up the same. Either may be nil.
+// SamePart reports whether m has the same assigned and revoked slices in two states. Either may be nil.
 func SamePart(a, b *Group, m MemberID) bool {
 	if a == nil || b == nil {
 		return a == b
@@ -323,7 +321,7 @@ func SamePart(a, b *Group, m MemberID) bool {
 	return a == b || there(a) == there(b) && (a.Generation == b.Generation && len(a.Positions) == len(b.Positions) || slices.Equal(part(a), part(b)))
 }
 
-// commit moves a position of the member forward, and gives it up if that is wanted and the member has nothing of it in hand.
+// commit advances a position of the member, and releases it if it is revoked and idle.
 func (e *edit) commit(c *Change, w Worked) error {
 	one := frontier.Frontier{Topic: w.Range.Topic, Positions: []frontier.Position{w.Position}}
 	if err := one.Fit(e.topic); err != nil {
@@ -349,11 +347,10 @@ func (e *edit) commit(c *Change, w Worked) error {
 	return nil
 }
 
-// of reports whether a member has had the position since a generation.
+// isOwnedSince reports whether m has owned p since the given generation.
 func (p *Position) of(m MemberID, since uint64) bool { return p.Owner == m && p.Since <= since }
 
-// commitOther moves the member into another range, or to where a range was cut otherwise.
-// Positions[from:to] are those that overlap w.
+// commitAcrossRanges commits a position whose range or slice differs from the recorded one, after a split or merge. Positions[from:to] are those that overlap w.
 func (e *edit) commitOther(c *Change, w Worked, from, to int) error {
 	var f frontier.Frontier
 	for _, p := range e.Positions[from:to] {
@@ -363,7 +360,7 @@ func (e *edit) commitOther(c *Change, w Worked, from, to int) error {
 		f.Positions = append(f.Positions, p.Position)
 	}
 	if !f.Advance(w.Position, e.topic) {
-		return nil // it is further already
+		return nil // already committed
 	}
 	e.Committed = c.Time
 	e.Positions = slices.Replace(e.Positions, from, to, e.inheritOwners(e.Positions[from:to], f.Positions)...)
@@ -404,13 +401,13 @@ func (e *edit) inheritOwners(old []Position, now []frontier.Position) []Position
 	return out
 }
 
-// Outgrown reports whether the group has finished a range that others came after, which its record does not name yet.
+// Outgrown reports whether the group has finished a retired range and not yet moved to its children.
 func Outgrown(g *Group, v frontier.View) bool {
 	_, moved := followed(g, v)
 	return moved
 }
 
-// followed is the group's frontier in the ranges that came after those that it has finished. Both parts of a merge are finished before that range is anybody's.
+// resolveSuccessors returns the frontier with finished ranges replaced by their children. A merged range appears only when both parents are finished.
 func followed(g *Group, v frontier.View) (f frontier.Frontier, moved bool) {
 	if !slices.ContainsFunc(g.Positions, func(p Position) bool {
 		r, ok := v.Range(p.Range)

@@ -7,27 +7,27 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// Place is how far a member has come: what its cursor says.
+// Place is the decoded cursor of a member.
 type Place struct {
 	Member     MemberID
-	Generation uint64 // the group's, when the cursor was made: of positions that the member got later it says nothing
+	Generation uint64 // when the cursor was issued; it does not apply to later assignments
 	frontier.Frontier
 }
 
-// Standing is where a member stands, by the group's record and its own places.
+// Standing says what a poll commits, releases and reads.
 type Standing struct {
-	// Worked is what the record does not say yet, or what the member can give up.
+	// Worked lists the positions to commit or release.
 	Worked []Worked
-	// Read is where it reads on. What it is to give up is not in it.
+	// Read is where to read next. It excludes revoked positions.
 	Read frontier.Frontier
-	// Held are the positions that it is to give up and still has in hand, at where it has read to.
+	// Held lists the revoked positions that are not released yet, at their fetched offsets.
 	Held []frontier.Position
 	// Unconfirmed: the member could release a position, but its cursor predates
 	// the current assignment. It needs a new cursor and must poll with that.
 	Unconfirmed bool
 }
 
-// Stand returns where a member stands that has read to one place and has worked off everything up to another.
+// Stand plans the poll of a member that has fetched up to read and processed up to worked.
 func Stand(g *Group, read, worked Place, v frontier.View) Standing {
 	s := Standing{}
 	at, done := read.in(g, v), worked.in(g, v)
@@ -35,7 +35,7 @@ func Stand(g *Group, read, worked Place, v frontier.View) Standing {
 		return g.anyOverlaps(p.Slice, func(r Position) bool { return !r.Next.IsZero() })
 	}
 	for _, p := range done.Positions {
-		// Nothing is given up that nobody waits for: a command that comes late would take it from a member that has read on meanwhile.
+		// Release only revoked positions: a delayed command could otherwise release one from which the member has fetched more.
 		w := Worked{Position: p, Idle: leaving(p) && at.Contains(p)}
 		// An older cursor may be that of a delayed request, whose retry fetched
 		// more records of the range before the range was reassigned.
@@ -99,7 +99,7 @@ func (g *Group) hasPosition(p frontier.Position) bool {
 	return g.anyOverlaps(p.Slice, func(r Position) bool { return r.Position == p })
 }
 
-// Awaited reports whether others wait until a member has told what it has worked off: of a range that it is to give up, or of one that was merged with theirs.
+// Awaited reports whether other members are waiting for a commit by m, because its range is revoked or was merged with theirs.
 func Awaited(g *Group, m MemberID, v frontier.View) bool {
 	return slices.ContainsFunc(g.Positions, func(p Position) bool {
 		if p.Owner != m {
@@ -116,7 +116,7 @@ func Awaited(g *Group, m MemberID, v frontier.View) bool {
 	})
 }
 
-// Place is the place of a member that has read up to f since it stood so.
+// Place returns the member's cursor after the poll has read up to f.
 func (s *Standing) Place(g *Group, m MemberID, f frontier.Frontier) Place {
 	p := Place{Member: m, Generation: g.Generation, Frontier: frontier.Frontier{Topic: f.Topic, Rotation: f.Rotation}}
 	p.Positions = slices.Concat(f.Positions, s.Held)
@@ -124,7 +124,7 @@ func (s *Standing) Place(g *Group, m MemberID, f frontier.Frontier) Place {
 	return p
 }
 
-// in is the member's part of the frontier, moved to this place where that is further.
+// ownedFrontier returns the member's committed positions, advanced to p where p is ahead.
 func (p Place) in(g *Group, v frontier.View) frontier.Frontier {
 	f := Part(g, func(r *Position) bool { return r.of(p.Member, p.Generation) })
 	for _, at := range p.Positions {

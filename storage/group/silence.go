@@ -2,8 +2,7 @@ package group
 
 import "github.com/malachilog/malachi/storage"
 
-// Silence finds members that have been silent for their session, as one observer sees them. It goes by its own steady clock and by nothing that another one
-// has seen. The zero Silence is ready for use.
+// Silence detects expired sessions. It uses only its own observations and monotonic clock. The zero value is ready for use.
 type Silence struct{ seen map[MemberID]sight }
 
 type sight struct {
@@ -11,8 +10,7 @@ type sight struct {
 	since storage.Time
 }
 
-// Look returns the members to evict, given all groups that the observer looks after. A member is silent from when this observer first saw its count; moment is added
-// to its session, for clocks that do not run alike.
+// Look returns an Evict change, and its group, for each expired member. A session runs from when this observer first saw the member's heartbeat count, and margin is added for clock drift.
 func (s *Silence) Look(groups func(yield func(*Group) bool), now, moment storage.Time) (silent []Change, of []*Group) {
 	next := make(map[MemberID]sight, len(s.seen))
 	for g := range groups {

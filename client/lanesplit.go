@@ -7,23 +7,20 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Lanes are as wide as the ranges were when the topic was opened. Ranges are split later, and then brokers cut each batch into as many parts. So a lane gives its keys to two
-// others, each with a half of them, once an answer tells of a cut.
+// Lanes match the ranges that existed when the topic was opened. After a range split, brokers must divide each batch, so a lane splits into two children once a response reports that.
 //
-// A key must not have records in two lanes that are on their way: the newer could arrive first. So the halves send nothing before the last batch of the old lane has its
-// result. And a lane of which an attempt had no answer is never halved: the attempt may still be on its way, and a broker knows it to be late only by newer batches of the same
-// lane.
+// A key must never be in flight in two lanes, or the newer record could arrive first. The children are therefore blocked until the parent's last batch has a result. A lane never splits after an attempt with an unknown outcome: that request may still arrive, and a broker recognizes it as stale only by newer batches of the same lane.
 
-// errLaneSplit refuses a record: another lane has its key now. It never leaves the topic.
+// errLaneSplit makes enqueueRecord look up the key's lane again.
 var errLaneSplit = errors.New("another lane has the key")
 
-// maybeSplit gives the keys of the lane to two others, if that is due. Called by its goroutine, with mu held.
+// maybeSplit moves the lane's keys to two children if its batches span ranges. The lane's goroutine calls it with mu held.
 func (l *lane) maybeSplit() {
 	if !l.spansRanges || l.hadUnknownOutcome || l.children.Load() != nil || int(l.slice.Depth) >= bits.Len(maxLanes-1) || l.topic.client.closed.Load() {
 		return
 	}
 	if n := len(l.queue); n > 0 && !l.queue[n-1].full {
-		l.sealBatch(l.queue[n-1]) // nobody adds to it any more
+		l.sealBatch(l.queue[n-1]) // new records go to the children
 	}
 	low, high := l.slice.Halves()
 	children := [2]*lane{newLane(l.topic, 2*l.index, false), newLane(l.topic, 2*l.index+1, false)}
@@ -33,7 +30,7 @@ func (l *lane) maybeSplit() {
 	l.children.Store(&children)
 }
 
-// unblock lets a half send: nothing of the lane before it is on its way.
+// unblock lets a child send, once its parent has nothing in flight.
 func (l *lane) unblock() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -41,7 +38,7 @@ func (l *lane) unblock() {
 	l.startLocked()
 }
 
-// findOwner is the lane that has a key now: this one, or one of those that it has given its keys to.
+// findOwner returns the lane that now owns p: l or one of its descendants.
 func (l *lane) findOwner(p storage.Position) *lane {
 	for {
 		children := l.children.Load()
@@ -52,7 +49,7 @@ func (l *lane) findOwner(p storage.Position) *lane {
 	}
 }
 
-// withDescendants are the lane and those that it has given its keys to, each after the one that it has them of.
+// withDescendants yields l and its descendants, parents first.
 func (l *lane) withDescendants(yield func(*lane) bool) { l.walkDescendants(yield) }
 
 func (l *lane) walkDescendants(yield func(*lane) bool) bool {

@@ -9,22 +9,20 @@ import (
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// maxRangePages bounds how many pages of a topic's ranges are read to find out whether the group has moved on.
+// maxRangePages bounds the DescribeTopic calls of hasGroupPassedMerge.
 const maxRangePages = 100
 
-// abandonUncommitted goes back to what is committed, because others have waited for a session until this program commits. That is enough where a range is to go to another member.
-// Not so after a merge: the new range has one reader, who must have worked off both halves, and two members that wait for more records before they commit get none.
-// Then one of them leaves its half to the other one until the group has come past it.
+// abandonUncommitted rewinds to the last commit after other members have waited a whole session for one. That is enough to reassign a range, but not after a merge: the merged range is assigned only when both parents are committed, and two members that each wait for more records before committing deadlock. One of them then leaves the group until the group has passed the merge.
 func (m *Member) abandonUncommitted(ctx context.Context, current *membership) {
 	m.rewindPosition(current)
 	if m.commits != m.stalledAt {
 		m.stalledAt, m.stalls = m.commits, 0
 	}
-	if m.stalls++; m.stalls == 1 || rand.N(2) == 0 { // by chance, so that not both step aside each time
+	if m.stalls++; m.stalls == 1 || rand.N(2) == 0 { // random, so that both members do not always leave together
 		return
 	}
 	m.stalls = 0
-	_ = m.Leave(ctx) // if it fails, the session ends
+	_ = m.Leave(ctx) // on failure the session expires
 	for last := time.Now().Add(10 * m.cfg.Session); time.Now().Before(last) && ctx.Err() == nil; {
 		select {
 		case <-time.After(m.cfg.Session/8 + rand.N(m.cfg.Session/8)):
@@ -36,7 +34,7 @@ func (m *Member) abandonUncommitted(ctx context.Context, current *membership) {
 	}
 }
 
-// hasGroupPassedMerge reports whether the group has nothing more to do in ranges that others have followed, or nobody who does it.
+// hasGroupPassedMerge reports whether the group has no position left in a retired range, or has no members.
 func (m *Member) hasGroupPassedMerge(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, m.client.cfg.RequestTimeout)
 	defer cancel()
