@@ -34,11 +34,12 @@ type ControlPlane struct {
 	log  *slog.Logger
 	host *raft.Host
 
-	root   *rootReplica
-	routes atomic.Pointer[routing] // from the recorded ring; replaced when it changes
-	boot   atomic.Uint64           // 0: not registered
-	opened time.Time
-	start  metadata.Nonce // of this start of the process: a repeated Register is the same intent
+	root       *rootReplica
+	routes     atomic.Pointer[routing] // from the recorded ring; replaced when it changes
+	boot       atomic.Uint64           // 0: not registered
+	registered atomic.Bool             // Register has succeeded
+	opened     time.Time
+	start      metadata.Nonce // of this start of the process: a repeated Register is the same intent
 
 	changes watch.Hub
 	// groupChanges are of consumer groups, by the key of each.
@@ -271,6 +272,7 @@ func (c *ControlPlane) Register(ctx context.Context, boot storage.Boot, journalG
 	if err := c.startVnodes(ctx); err != nil {
 		return fmt.Errorf("register broker %s: %w", c.id.Broker, err)
 	}
+	c.registered.Store(true)
 	return nil
 }
 
@@ -393,7 +395,7 @@ func (c *ControlPlane) keepSettling(ctx context.Context) error {
 			return nil
 		case <-t.C:
 		}
-		if c.boot.Load() == 0 {
+		if !c.registered.Load() { // settleVnodes writes files, so it must not overlap with Register
 			continue
 		}
 		if err := c.settleVnodes(ctx); err != nil && ctx.Err() == nil && c.failed() == nil {
