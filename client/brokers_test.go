@@ -28,8 +28,8 @@ func (a *away) RoundTrip(r *http.Request) (*http.Response, error) {
 	return http.DefaultTransport.RoundTrip(r)
 }
 
-// TestLearnedBrokerTakesOver: a client that was given one broker writes and reads on when that one dies, and says who is asked. When it is back, that is said too.
-func TestLearnedBrokerTakesOver(t *testing.T) {
+// TestFailoverToDiscoveredBroker: a client that was given one broker writes and reads on when that one dies, and says who is asked. When it is back, that is said too.
+func TestFailoverToDiscoveredBroker(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	f, a := newFake(0), &away{}
 	given, other := f.serve(t), f.serve(t)
@@ -68,8 +68,8 @@ func TestLearnedBrokerTakesOver(t *testing.T) {
 	}
 }
 
-// TestReaderLearnsBrokers: a reader that begins at a cursor asks a broker nothing before it reads, but for who else is there.
-func TestReaderLearnsBrokers(t *testing.T) {
+// TestConsumerDiscoversBrokers: a reader that begins at a cursor asks a broker nothing before it reads, but for who else is there.
+func TestConsumerDiscoversBrokers(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	f, a := newFake(0), &away{}
 	given, other := f.serve(t), f.serve(t)
@@ -115,8 +115,8 @@ func TestNoBrokerWithoutTLS(t *testing.T) {
 	}
 }
 
-// TestLatestWithoutAnAnswer: a consumer of what is new that ended before a broker answered goes on at the time when it began, not at the oldest record.
-func TestLatestWithoutAnAnswer(t *testing.T) {
+// TestUnresolvedLatestResumesAtStartTime: a consumer of what is new that ended before a broker answered goes on at the time when it began, not at the oldest record.
+func TestUnresolvedLatestResumesAtStartTime(t *testing.T) {
 	f := newFake(0)
 	a := &away{}
 	url := f.serve(t)
@@ -155,8 +155,8 @@ func TestLatestWithoutAnAnswer(t *testing.T) {
 	}
 }
 
-// TestLossIsToldByDefault: who does not ask for gaps still learns that data was lost.
-func TestLossIsToldByDefault(t *testing.T) {
+// TestDataLossIsLoggedByDefault: who does not ask for gaps still learns that data was lost.
+func TestDataLossIsLoggedByDefault(t *testing.T) {
 	var log bytes.Buffer
 	before := slog.Default()
 	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
@@ -172,8 +172,8 @@ func TestLossIsToldByDefault(t *testing.T) {
 	}
 }
 
-// TestRefusingBrokerIsLeft: a client that was given one broker, which is cut off from the others and refuses, goes to those that it has named.
-func TestRefusingBrokerIsLeft(t *testing.T) {
+// TestFailoverFromUnavailableBroker: a client that was given one broker, which is cut off from the others and refuses, goes to those that it has named.
+func TestFailoverFromUnavailableBroker(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	alone, f := newFake(0), newFake(0)
 	alone.faults = func(int) fault { return refuse }
@@ -214,8 +214,8 @@ func TestReadDoesNotFailOverToAPausedBroker(t *testing.T) {
 	}
 }
 
-// TestHungBrokerIsLeftByAdmin: a broker that takes connections and never answers costs an administrative call its time once, and not each of them.
-func TestHungBrokerIsLeftByAdmin(t *testing.T) {
+// TestAdminCallsAvoidHungBroker: a broker that takes connections and never answers costs an administrative call its time once, and not each of them.
+func TestAdminCallsAvoidHungBroker(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	l, err := net.Listen("tcp", "127.0.0.1:0") // the system accepts, nobody answers
 	if err != nil {

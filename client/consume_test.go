@@ -95,7 +95,7 @@ func TestResumeIsExact(t *testing.T) {
 }
 
 // The same consumer goes on where its loop was left, and CursorAtPage repeats the page.
-func TestLeaveTheLoopAndComeBack(t *testing.T) {
+func TestConsumerResumesAfterBreak(t *testing.T) {
 	f := newFake(0)
 	c := open(t, f.serve(t), func(cfg *Config) { cfg.Lanes = 1 })
 	fillTopic(t, c, 0, 20)
@@ -188,7 +188,7 @@ func TestResumeAfterTrim(t *testing.T) {
 	}
 }
 
-func TestStarts(t *testing.T) {
+func TestStartPositionsSelectRecords(t *testing.T) {
 	f := newFake(1)
 	c := open(t, f.serve(t), nil)
 	fillTopic(t, c, 0, 10)
@@ -213,7 +213,7 @@ func TestStarts(t *testing.T) {
 }
 
 // A consumer at the end waits, gets what comes at once, and ends with its context.
-func TestFollow(t *testing.T) {
+func TestConsumerWaitsForNewRecords(t *testing.T) {
 	f := newFake(0)
 	f.fetchErr = func(n int) error {
 		if n%2 == 1 {
@@ -291,7 +291,7 @@ func TestConsumeFails(t *testing.T) {
 }
 
 // A batch that rotted is told, and the loop may go on after it.
-func TestBadBatchIsToldAndLeftOut(t *testing.T) {
+func TestCorruptBatchIsReportedAndSkipped(t *testing.T) {
 	f := newFake(0)
 	c := open(t, f.serve(t), nil)
 	for i := range 5 {
@@ -333,7 +333,7 @@ func TestBadBatchIsToldAndLeftOut(t *testing.T) {
 	}
 }
 
-func TestTokens(t *testing.T) {
+func TestCursorTokensAreValidated(t *testing.T) {
 	done := progress{{Prefix: 5, Depth: 3}: 77, {Prefix: 0, Depth: 24}: 0}
 	cursor, got, err := parseToken(formatToken("abc_-", done))
 	if err != nil || cursor != "abc_-" || len(got) != 2 || got[storage.Slice{Prefix: 5, Depth: 3}] != 77 {

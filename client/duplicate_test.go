@@ -16,9 +16,9 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-// TestLostAnswer: a record is written and its answer is lost; the range is split, and the broker restarts, before the client sends it again. It is there once, with or
+// TestRetryAfterLostResponseIsDeduplicated: a record is written and its answer is lost; the range is split, and the broker restarts, before the client sends it again. It is there once, with or
 // without a key, and the client is told.
-func TestLostAnswer(t *testing.T) {
+func TestRetryAfterLostResponseIsDeduplicated(t *testing.T) {
 	inv.Covers(t, "INV-P1", "INV-P5")
 	s := clienttest.Start(t)
 	direct := s.Client(t, "t")

@@ -144,8 +144,8 @@ func TestMembersShareATopic(t *testing.T) {
 	all.once(t, 3000)
 }
 
-// TestMemberGoesOnBehindWhatIsWorkedOff: a loop that breaks within a record gets that one again, here or at the next member, and nothing before.
-func TestMemberGoesOnBehindWhatIsWorkedOff(t *testing.T) {
+// TestMemberResumesAfterProcessedRecords: a loop that breaks within a record gets that one again, here or at the next member, and nothing before.
+func TestMemberResumesAfterProcessedRecords(t *testing.T) {
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	topicOf(t, c, 1)
@@ -208,8 +208,8 @@ func TestMemberGoesOnBehindWhatIsWorkedOff(t *testing.T) {
 	}
 }
 
-// TestMemberTakesItsPlace: a reader that is started again under its name has its ranges at once, and the one before ends instead of taking them back.
-func TestMemberTakesItsPlace(t *testing.T) {
+// TestStaticMemberReplacesPredecessor: a reader that is started again under its name has its ranges at once, and the one before ends instead of taking them back.
+func TestStaticMemberReplacesPredecessor(t *testing.T) {
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	topicOf(t, c, 2)
@@ -245,9 +245,9 @@ func TestMemberTakesItsPlace(t *testing.T) {
 	}
 }
 
-// TestManualCommitsHoldUpNobody: two members commit every 50th record, not counting what comes again, and their ranges are merged when neither has reached it. The rest comes all the same: at once where
+// TestManualCommitsDoNotBlockMerge: two members commit every 50th record, not counting what comes again, and their ranges are merged when neither has reached it. The rest comes all the same: at once where
 // the program says how to finish, else when one has left its half to the other.
-func TestManualCommitsHoldUpNobody(t *testing.T) {
+func TestManualCommitsDoNotBlockMerge(t *testing.T) {
 	for _, told := range []bool{true, false} {
 		t.Run(fmt.Sprint("BeforeCommit ", told), func(t *testing.T) {
 			s := clienttest.Start(t)

@@ -10,9 +10,9 @@ import (
 	"testing"
 )
 
-// TestHalfReadRequestIsTriedAgain: a server that was stopped for longer than a header may take gives up each connection that was made before, with an answer
+// TestHalfReadRequestIsRetried: a server that was stopped for longer than a header may take gives up each connection that was made before, with an answer
 // that is none: it has read the beginning of the request only.
-func TestHalfReadRequestIsTriedAgain(t *testing.T) {
+func TestHalfReadRequestIsRetried(t *testing.T) {
 	var asked atomic.Int32
 	front, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -102,8 +102,8 @@ func TestKeyHasOneLaneAtATime(t *testing.T) {
 	})
 }
 
-// TestLaneWithALostAttemptStays: an attempt that may still be on its way is known to be late by newer batches of its own lane only.
-func TestLaneWithALostAttemptStays(t *testing.T) {
+// TestLaneDoesNotSplitAfterUnknownOutcome: an attempt that may still be on its way is known to be late by newer batches of its own lane only.
+func TestLaneDoesNotSplitAfterUnknownOutcome(t *testing.T) {
 	inv.Covers(t, "INV-C5")
 	synctest.Test(t, func(t *testing.T) {
 		if s := cut(t, connect.NewError(connect.CodeUnavailable, "the connection broke")); len(s.lanes) != 1 {

@@ -20,8 +20,8 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-// TestLateAttempt: the first attempt of a record is held up on its way and arrives when the client has sent it again, and a newer one of its key after it.
-func TestLateAttempt(t *testing.T) {
+// TestDelayedAttemptIsNotStored: the first attempt of a record is held up on its way and arrives when the client has sent it again, and a newer one of its key after it.
+func TestDelayedAttemptIsNotStored(t *testing.T) {
 	inv.Covers(t, "INV-C5")
 	s := clienttest.Start(t)
 	s.Client(t, "t")

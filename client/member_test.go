@@ -16,8 +16,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// TestCommitFinishesFirst: a program that gathers what it writes has written the record in hand, too, when the group is told of it.
-func TestCommitFinishesFirst(t *testing.T) {
+// TestCommitFlushesFirst: a program that gathers what it writes has written the record in hand, too, when the group is told of it.
+func TestCommitFlushesFirst(t *testing.T) {
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	topicOf(t, c, 1)
@@ -72,8 +72,8 @@ func TestCloseEndsMembers(t *testing.T) {
 	}
 }
 
-// TestMemberBeginsAgain: a member that has left may read again, as another one.
-func TestMemberBeginsAgain(t *testing.T) {
+// TestMemberRejoinsAfterLeave: a member that has left may read again, as another one.
+func TestMemberRejoinsAfterLeave(t *testing.T) {
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	topicOf(t, c, 1)
@@ -152,8 +152,8 @@ func (d *twoDoors) RoundTrip(r *http.Request) (*http.Response, error) {
 	return resp, err
 }
 
-// TestStuckBrokerEndsNoMember: the broker hangs that a member calls while its program works on a record. Another one hears of it within the session.
-func TestStuckBrokerEndsNoMember(t *testing.T) {
+// TestMemberSurvivesHungBroker: the broker hangs that a member calls while its program works on a record. Another one hears of it within the session.
+func TestMemberSurvivesHungBroker(t *testing.T) {
 	s := clienttest.Start(t)
 	topicOf(t, s.Client(t), 1)
 	write(t, s.Client(t), 1, 0, 1)
@@ -247,8 +247,8 @@ func (p *polls) RoundTrip(r *http.Request) (*http.Response, error) {
 	return http.DefaultTransport.RoundTrip(r)
 }
 
-// TestEndIsAwaitedInPeace: a member that is to exit at the end has to wait for another one, which has the other half of what was merged. It does not ask without a pause.
-func TestEndIsAwaitedInPeace(t *testing.T) {
+// TestExitAtEndDoesNotBusyPoll: a member that is to exit at the end has to wait for another one, which has the other half of what was merged. It does not ask without a pause.
+func TestExitAtEndDoesNotBusyPoll(t *testing.T) {
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	topicOf(t, c, 2)
@@ -312,8 +312,8 @@ func TestEndIsAwaitedInPeace(t *testing.T) {
 	t.Error("it has ended before the merged range had a reader")
 }
 
-// TestGroupIsToldNowAndThen: records come one by one. The group is told of them once a second, and not with each call.
-func TestGroupIsToldNowAndThen(t *testing.T) {
+// TestCommitsAreBatched: records come one by one. The group is told of them once a second, and not with each call.
+func TestCommitsAreBatched(t *testing.T) {
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	topicOf(t, c, 1)

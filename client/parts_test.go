@@ -82,8 +82,8 @@ func keysOf(b []byte) (out []string) {
 	return out
 }
 
-// TestPartsAreSentAgain: of a batch over several ranges only what was not written is sent again, and each record gets the outcome of its own range.
-func TestPartsAreSentAgain(t *testing.T) {
+// TestOnlyFailedPartsAreRetried: of a batch over several ranges only what was not written is sent again, and each record gets the outcome of its own range.
+func TestOnlyFailedPartsAreRetried(t *testing.T) {
 	inv.Covers(t, "INV-M12")
 	f := newFake(7)
 	var records []Record
@@ -163,9 +163,9 @@ func (beforeTheSplit) GetRoutes(context.Context, *malachiv1.GetRoutesRequest) (*
 	return &malachiv1.GetRoutesResponse{}, nil
 }
 
-// TestLaneOverARangeThatRefuses: after a split one range refuses for long. The lane that has its keys and those of others becomes narrower all the same, so that it holds up
+// TestLaneSplitsAroundBlockedRange: after a split one range refuses for long. The lane that has its keys and those of others becomes narrower all the same, so that it holds up
 // these no longer.
-func TestLaneOverARangeThatRefuses(t *testing.T) {
+func TestLaneSplitsAroundBlockedRange(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	f := newFake(1)
 	broker := beforeTheSplit{&cutting{fake: f, attempts: map[storage.ProducerID]int{}, took: map[string]int{}}}
@@ -197,8 +197,8 @@ func TestLaneOverARangeThatRefuses(t *testing.T) {
 	}
 }
 
-// TestPartsThatMakeNoSense: an answer that leaves out a record is no answer for any.
-func TestPartsThatMakeNoSense(t *testing.T) {
+// TestIncompletePartResultsFailTheBatch: an answer that leaves out a record is no answer for any.
+func TestIncompletePartResultsFailTheBatch(t *testing.T) {
 	broker := &cutting{fake: newFake(7), attempts: map[storage.ProducerID]int{}, took: map[string]int{}, lie: true,
 		refuses: func(int, string) *malachiv1.ProduceError { return refused(malachiv1.Reason_DISK_FULL, false) }}
 	c := open(t, broker.serveAs(t, broker), nil)

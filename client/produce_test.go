@@ -283,7 +283,7 @@ func TestCloseFlushesAndRefuses(t *testing.T) {
 	}
 }
 
-func TestCloseGivesUp(t *testing.T) {
+func TestCloseFailsRecordsAtDeadline(t *testing.T) {
 	f := newFake(0)
 	f.hold = make(chan struct{})
 	c := open(t, f.serve(t), func(cfg *Config) { cfg.MaxBatchRecords, cfg.Lanes = 1, 1 })
@@ -326,7 +326,7 @@ func TestProduceContextEnds(t *testing.T) {
 	close(f.hold)
 }
 
-func TestErrorsForGood(t *testing.T) {
+func TestPermanentErrorsAreNotRetried(t *testing.T) {
 	f := newFake(0)
 	c := open(t, f.serve(t), func(cfg *Config) { // the last attempt has 40 ms, on a busy machine too
 		cfg.DeliveryTimeout, cfg.MinBackoff, cfg.MaxBackoff = 300*time.Millisecond, 20*time.Millisecond, 40*time.Millisecond
@@ -397,7 +397,7 @@ func TestRequestTimeoutIsRetried(t *testing.T) {
 }
 
 // The time of a record begins when the client takes it in: what waits behind a batch that is not taken fails with it, and not after a time of its own.
-func TestWaitingInTheBufferCounts(t *testing.T) {
+func TestDeliveryTimeoutIncludesQueueing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const timeout, batches = 5 * time.Second, 20
 		c, err := New(Config{Servers: []string{"http://full"}, Lanes: 1, MaxBatchRecords: 1, DeliveryTimeout: timeout})
@@ -444,7 +444,7 @@ func (f *fullServer) Produce(context.Context, *malachiv1.ProduceRequest) (*malac
 	return nil, detailed(connect.CodeResourceExhausted, malachiv1.Reason_DISK_FULL)
 }
 
-func TestDeadServerIsLeft(t *testing.T) {
+func TestFailoverFromDeadBroker(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -465,8 +465,8 @@ func TestDeadServerIsLeft(t *testing.T) {
 	}
 }
 
-// TestOneCallerGivesUp: that ends no other's call, whatever it says as its cause.
-func TestOneCallerGivesUp(t *testing.T) {
+// TestCancellationAffectsOnlyItsCaller: that ends no other's call, whatever it says as its cause.
+func TestCancellationAffectsOnlyItsCaller(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	f := newFake(0)
 	h := &held{came: make(chan struct{}), on: make(chan struct{})}
@@ -544,8 +544,8 @@ func (g *gone) RoundTrip(r *http.Request) (*http.Response, error) {
 	return http.DefaultTransport.RoundTrip(r)
 }
 
-// TestSilentNeighbourIsLeft: a broker that others name, and that this client does not reach, costs it one attempt and not one for each batch.
-func TestSilentNeighbourIsLeft(t *testing.T) {
+// TestUnreachablePrimaryIsTriedOnce: a broker that others name, and that this client does not reach, costs it one attempt and not one for each batch.
+func TestUnreachablePrimaryIsTriedOnce(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	f, g := newFake(0), &gone{host: "broker2.invalid:4040"}
 	url := f.serveAs(t, naming{f, "http://" + g.host})
@@ -562,7 +562,7 @@ func TestSilentNeighbourIsLeft(t *testing.T) {
 }
 
 // A broker that is cut off from the others answers, and refuses: the client goes to another one.
-func TestServerWithoutAQuorumIsLeft(t *testing.T) {
+func TestFailoverFromBrokerWithoutQuorum(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	alone, f := newFake(0), newFake(0)
 	alone.faults = func(int) fault { return refuse }
@@ -663,7 +663,7 @@ func TestRecordLimits(t *testing.T) {
 	}
 }
 
-func TestConfigFaultsAreToldTogether(t *testing.T) {
+func TestValidateReportsAllProblems(t *testing.T) {
 	err := Config{Servers: []string{"ftp://x", "http://"}, Lanes: -1, MaxBatchRecords: 1 << 20, MaxBatchBytes: 1, Compression: "gzip",
 		MaxBufferedBytes: 5, MaxBufferedRecords: -1, Linger: -1, RequestTimeout: -1, DeliveryTimeout: -1, MinBackoff: time.Hour,
 		MaxBackoff: time.Second}.Validate()

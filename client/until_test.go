@@ -8,7 +8,7 @@ import (
 )
 
 // A reader ends where he began to want to, though something new comes with every record that he reads; and goes on behind that.
-func TestEndOfABusyTopic(t *testing.T) {
+func TestExitAtEndStopsOnBusyTopic(t *testing.T) {
 	for name, until := range map[string]func(between time.Time) ConsumeConfig{
 		"at the end":     func(time.Time) ConsumeConfig { return ConsumeConfig{ExitAtEnd: true} },
 		"at the latest":  func(time.Time) ConsumeConfig { return ConsumeConfig{Until: Latest()} },

@@ -70,8 +70,8 @@ var (
 	ErrNotOwner = errors.New("the range is not this member's")
 	// ErrMembers: the group has members, and Force is not set.
 	ErrMembers = errors.New("the group has members: stop them first, or force it")
-	// ErrAwake: the member sent a heartbeat after its eviction was proposed.
-	ErrAwake = errors.New("the member is there")
+	// ErrMemberAlive: the member sent a heartbeat after its eviction was proposed.
+	ErrMemberAlive = errors.New("the member is there")
 	// ErrNoGroup: there is no group of that name.
 	ErrNoGroup = errors.New("no such group")
 )
@@ -146,11 +146,11 @@ func Apply(g *Group, c *Change, v frontier.View) (*Group, error) {
 		return nil, nil
 	}
 	e := edit{Group: g, topic: v}
-	if err := e.change(c); err != nil {
+	if err := e.applyChange(c); err != nil {
 		return nil, err
 	}
-	e.follow()
-	e.arrange()
+	e.advanceToSuccessors()
+	e.rebalance()
 	g.Version++
 	if e.reassigned {
 		g.Generation++
@@ -165,7 +165,7 @@ type edit struct {
 	reassigned bool
 }
 
-func (e *edit) change(c *Change) error {
+func (e *edit) applyChange(c *Change) error {
 	switch c.Kind {
 	case Join:
 		return e.join(c)
@@ -173,26 +173,26 @@ func (e *edit) change(c *Change) error {
 		return e.reset(c)
 	case Restore:
 		e.Generation, e.Committed = c.Generation, c.Time
-		return e.begin(c.Start)
+		return e.setFrontier(c.Start)
 	case Arrange:
 		return nil
 	case Act, Leave, Evict:
-		return e.member(c)
+		return e.applyToMember(c)
 	}
 	return fmt.Errorf("change of kind %d: %w", c.Kind, storage.ErrInvalid)
 }
 
 // applyToMember applies Act, Leave or Evict.
-func (e *edit) member(c *Change) error {
+func (e *edit) applyToMember(c *Change) error {
 	i := slices.IndexFunc(e.Members, func(m Member) bool { return m.ID == c.Member })
 	if i < 0 {
 		return ErrNoMember
 	}
 	if c.Kind == Evict {
 		if e.Members[i].Beats != c.Beats {
-			return ErrAwake
+			return ErrMemberAlive
 		}
-		e.end(i, MemberID{})
+		e.removeMember(i, MemberID{})
 		return nil
 	}
 	for _, w := range c.Worked {
@@ -202,7 +202,7 @@ func (e *edit) member(c *Change) error {
 	}
 	e.Members[i].Beats++
 	if c.Kind == Leave {
-		e.end(i, MemberID{})
+		e.removeMember(i, MemberID{})
 	}
 	return nil
 }
@@ -215,7 +215,7 @@ func (e *edit) join(c *Change) error {
 		if len(c.Start) == 0 { // the group was deleted after the proposer looked it up
 			return ErrNoGroup
 		}
-		if err := e.begin(c.Start); err != nil {
+		if err := e.setFrontier(c.Start); err != nil {
 			return err
 		}
 	}
@@ -231,13 +231,13 @@ func (e *edit) join(c *Change) error {
 	}
 	e.Members = append(e.Members, Member{ID: c.Member, Name: c.Name, SessionMS: c.SessionMS})
 	if i >= 0 {
-		e.end(i, c.Member)
+		e.removeMember(i, c.Member)
 	}
 	return nil
 }
 
 // setFrontier replaces all positions with a complete, unowned frontier.
-func (e *edit) begin(at []frontier.Position) error {
+func (e *edit) setFrontier(at []frontier.Position) error {
 	if len(at) == 0 {
 		return fmt.Errorf("no positions: %w", storage.ErrInvalid)
 	}
@@ -265,11 +265,11 @@ func (e *edit) reset(c *Change) error {
 	}
 	e.reassigned = e.reassigned || len(e.Members) > 0
 	e.Members, e.Committed = nil, c.Time
-	return e.begin(c.Start)
+	return e.setFrontier(c.Start)
 }
 
 // removeMember removes member i. Its positions go to heir, which may be zero.
-func (e *edit) end(i int, heir MemberID) {
+func (e *edit) removeMember(i int, heir MemberID) {
 	gone := e.Members[i].ID
 	e.Members = slices.Delete(e.Members, i, i+1)
 	for i := range e.Positions {
@@ -281,19 +281,19 @@ func (e *edit) end(i int, heir MemberID) {
 			if p.Next.IsZero() {
 				p.Next = heir
 			}
-			e.give(p)
+			e.transferOwnership(p)
 		}
 	}
 }
 
 // transferOwnership makes p.Next the owner of p.
-func (e *edit) give(p *Position) {
+func (e *edit) transferOwnership(p *Position) {
 	p.Owner, p.Next, p.Since = p.Next, MemberID{}, e.Generation+1
 	e.reassigned = true
 }
 
-// Part returns the positions of g for which chosen is true.
-func Part(g *Group, chosen func(*Position) bool) frontier.Frontier {
+// SelectPositions returns the positions of g for which chosen is true.
+func SelectPositions(g *Group, chosen func(*Position) bool) frontier.Frontier {
 	var f frontier.Frontier
 	for i := range g.Positions {
 		f.Topic = g.Positions[i].Range.Topic
@@ -304,8 +304,8 @@ func Part(g *Group, chosen func(*Position) bool) frontier.Frontier {
 	return f
 }
 
-// SamePart reports whether m has the same assigned and revoked slices in two states. Either may be nil.
-func SamePart(a, b *Group, m MemberID) bool {
+// SameAssignment reports whether m has the same assigned and revoked slices in two states. Either may be nil.
+func SameAssignment(a, b *Group, m MemberID) bool {
 	if a == nil || b == nil {
 		return a == b
 	}
@@ -331,30 +331,30 @@ func (e *edit) commit(c *Change, w Worked) error {
 	same := i < end && e.Positions[i].Range == w.Range && e.Positions[i].Slice == w.Slice
 	switch {
 	case !same:
-		if err := e.commitOther(c, w, i, end); err != nil {
+		if err := e.commitAcrossRanges(c, w, i, end); err != nil {
 			return err
 		}
-	case !e.Positions[i].of(c.Member, c.Generation):
+	case !e.Positions[i].isOwnedSince(c.Member, c.Generation):
 		return fmt.Errorf("range %s: %w", w.Range, ErrNotOwner)
 	case w.Offset > e.Positions[i].Offset:
 		e.Positions[i].Offset, e.Committed = w.Offset, c.Time
 	}
 	if i, end = findOverlap(e.Positions, w.Slice); i < end {
 		if p := &e.Positions[i]; w.Idle && p.Position == w.Position && !p.Next.IsZero() {
-			e.give(p)
+			e.transferOwnership(p)
 		}
 	}
 	return nil
 }
 
 // isOwnedSince reports whether m has owned p since the given generation.
-func (p *Position) of(m MemberID, since uint64) bool { return p.Owner == m && p.Since <= since }
+func (p *Position) isOwnedSince(m MemberID, since uint64) bool { return p.Owner == m && p.Since <= since }
 
 // commitAcrossRanges commits a position whose range or slice differs from the recorded one, after a split or merge. Positions[from:to] are those that overlap w.
-func (e *edit) commitOther(c *Change, w Worked, from, to int) error {
+func (e *edit) commitAcrossRanges(c *Change, w Worked, from, to int) error {
 	var f frontier.Frontier
 	for _, p := range e.Positions[from:to] {
-		if !p.of(c.Member, c.Generation) {
+		if !p.isOwnedSince(c.Member, c.Generation) {
 			return fmt.Errorf("range %s: %w", w.Range, ErrNotOwner)
 		}
 		f.Positions = append(f.Positions, p.Position)
@@ -401,26 +401,26 @@ func (e *edit) inheritOwners(old []Position, now []frontier.Position) []Position
 	return out
 }
 
-// Outgrown reports whether the group has finished a retired range and not yet moved to its children.
-func Outgrown(g *Group, v frontier.View) bool {
-	_, moved := followed(g, v)
+// HasFinishedRange reports whether the group has finished a retired range and not yet moved to its children.
+func HasFinishedRange(g *Group, v frontier.View) bool {
+	_, moved := resolveSuccessors(g, v)
 	return moved
 }
 
 // resolveSuccessors returns the frontier with finished ranges replaced by their children. A merged range appears only when both parents are finished.
-func followed(g *Group, v frontier.View) (f frontier.Frontier, moved bool) {
+func resolveSuccessors(g *Group, v frontier.View) (f frontier.Frontier, moved bool) {
 	if !slices.ContainsFunc(g.Positions, func(p Position) bool {
 		r, ok := v.Range(p.Range)
 		return ok && frontier.Finished(p.Position, r) && !frontier.Untold(p.Position, r) && len(r.Children) > 0
 	}) {
 		return f, false
 	}
-	f = Part(g, func(*Position) bool { return true })
+	f = SelectPositions(g, func(*Position) bool { return true })
 	return f, f.Resolve(v)
 }
 
-func (e *edit) follow() {
-	if f, moved := followed(e.Group, e.topic); moved {
+func (e *edit) advanceToSuccessors() {
+	if f, moved := resolveSuccessors(e.Group, e.topic); moved {
 		e.Positions = e.inheritOwners(e.Positions, f.Positions)
 	}
 }

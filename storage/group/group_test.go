@@ -40,8 +40,8 @@ func twoMembers(t *testing.T) (*Group, *log) {
 	return g, l
 }
 
-// TestRefused: what a member may not do changes nothing.
-func TestRefused(t *testing.T) {
+// TestInvalidChangeLeavesStateUnchanged: what a member may not do changes nothing.
+func TestInvalidChangeLeavesStateUnchanged(t *testing.T) {
 	inv.Covers(t, "INV-G2", "INV-G3", "INV-G8")
 	g, l := twoMembers(t)
 	for range 5 {
@@ -60,7 +60,7 @@ func TestRefused(t *testing.T) {
 		"somebody else's range":         {Change{Kind: Act, Member: MemberID{1}, Generation: 9, Worked: at(1, 3)}, ErrNotOwner},
 		"a range that it had before":    {Change{Kind: Act, Member: MemberID{2}, Generation: 2, Worked: at(1, 3)}, ErrNotOwner},
 		"nobody's member":               {Change{Kind: Act, Member: MemberID{3}}, ErrNoMember},
-		"a member that shows itself":    {Change{Kind: Evict, Member: MemberID{1}, Beats: 0}, ErrAwake},
+		"a member that shows itself":    {Change{Kind: Evict, Member: MemberID{1}, Beats: 0}, ErrMemberAlive},
 		"a reset under members":         {Change{Kind: Reset, Start: []frontier.Position{g.Positions[0].Position, g.Positions[1].Position}}, ErrMembers},
 		"a group with members":          {Change{Kind: Delete}, ErrMembers},
 		"a session of a moment":         {Change{Kind: Join, Member: MemberID{4}, SessionMS: 1}, storage.ErrInvalid},
@@ -82,8 +82,8 @@ func TestRefused(t *testing.T) {
 	}
 }
 
-// TestLeaveMovesNobodyElse: who stays keeps what it has, and the generation says when hands change.
-func TestLeaveMovesNobodyElse(t *testing.T) {
+// TestLeaveKeepsOtherAssignments: who stays keeps what it has, and the generation says when hands change.
+func TestLeaveKeepsOtherAssignments(t *testing.T) {
 	inv.Covers(t, "INV-G4")
 	g, l := twoMembers(t)
 	l.split(l.ranges[0])
@@ -118,8 +118,8 @@ func TestLeaveMovesNobodyElse(t *testing.T) {
 	}
 }
 
-// TestSamePart: a waiting member hears of what is its own, and of its end.
-func TestSamePart(t *testing.T) {
+// TestSameAssignmentIgnoresOtherMembers: a waiting member hears of what is its own, and of its end.
+func TestSameAssignmentIgnoresOtherMembers(t *testing.T) {
 	g, l := twoMembers(t)
 	after := func(g *Group, c Change) *Group {
 		t.Helper()
@@ -142,14 +142,14 @@ func TestSamePart(t *testing.T) {
 		"what another one leaves": {g, after(g, Change{Kind: Leave, Member: MemberID{2}}), MemberID{1}, false},
 		"the end of the group":    {g, nil, MemberID{1}, false},
 	} {
-		if got := SamePart(c.a, c.b, c.m); got != c.same {
+		if got := SameAssignment(c.a, c.b, c.m); got != c.same {
 			t.Errorf("%s: %v", what, got)
 		}
 	}
 }
 
-// TestInHandIsNotGivenUp: a member that is to give a range up keeps it until it has worked off all that it has had of it.
-func TestInHandIsNotGivenUp(t *testing.T) {
+// TestRangeWithUnprocessedRecordsIsNotReleased: a member that is to give a range up keeps it until it has worked off all that it has had of it.
+func TestRangeWithUnprocessedRecordsIsNotReleased(t *testing.T) {
 	inv.Covers(t, "INV-G1")
 	g, l := twoMembers(t)
 	for range 5 {
@@ -170,14 +170,14 @@ func TestInHandIsNotGivenUp(t *testing.T) {
 		return Place{Member: MemberID{1}, Generation: g.Generation, Frontier: frontier.Frontier{Topic: topicUID, Positions: []frontier.Position{p}}}
 	}
 	for worked, gives := range map[storage.Offset]bool{3: false, 5: true} {
-		if got := Stand(g, to(5), to(worked), l).Worked; len(got) != 1 || got[0].Offset != worked || got[0].Idle != gives {
+		if got := PlanPoll(g, to(5), to(worked), l).Worked; len(got) != 1 || got[0].Offset != worked || got[0].Idle != gives {
 			t.Errorf("read to 5 and worked off to %d: %+v", worked, got)
 		}
 	}
 }
 
-// TestLateCommandTakesNothing: a member's call was lost, its command was not. Meanwhile the member has called again and has more in hand, and another one waits for its range.
-func TestLateCommandTakesNothing(t *testing.T) {
+// TestDelayedCommandReleasesNothing: a member's call was lost, its command was not. Meanwhile the member has called again and has more in hand, and another one waits for its range.
+func TestDelayedCommandReleasesNothing(t *testing.T) {
 	inv.Covers(t, "INV-G1")
 	g, l := twoMembers(t)
 	for range 5 {
@@ -195,7 +195,7 @@ func TestLateCommandTakesNothing(t *testing.T) {
 	p := g.Positions[1].Position
 	p.Offset = 5
 	at := Place{Member: MemberID{1}, Generation: g.Generation, Frontier: frontier.Frontier{Topic: topicUID, Positions: []frontier.Position{p}}}
-	call := Change{Kind: Act, Member: MemberID{1}, Worked: Stand(g, at, at, l).Worked, Generation: g.Generation}
+	call := Change{Kind: Act, Member: MemberID{1}, Worked: PlanPoll(g, at, at, l).Worked, Generation: g.Generation}
 	apply(call)
 	apply(Change{Kind: Join, Member: MemberID{3}, SessionMS: 30_000})
 	apply(call)
@@ -204,8 +204,8 @@ func TestLateCommandTakesNothing(t *testing.T) {
 	}
 }
 
-// TestHandedOverWhenGivenUp: a member that joins gets a range when its owner has given it up, not before.
-func TestHandedOverWhenGivenUp(t *testing.T) {
+// TestRangeIsAssignedOnlyAfterRelease: a member that joins gets a range when its owner has given it up, not before.
+func TestRangeIsAssignedOnlyAfterRelease(t *testing.T) {
 	inv.Covers(t, "INV-G1")
 	g, _ := joined(t)
 	if p := g.Positions[1]; p.Owner != (MemberID{1}) || p.Next != (MemberID{2}) {
@@ -218,12 +218,12 @@ func TestHandedOverWhenGivenUp(t *testing.T) {
 func TestDelayedPollReleasesNothing(t *testing.T) {
 	inv.Covers(t, "INV-G1")
 	g, l := joined(t)
-	at := Place{Member: MemberID{1}, Generation: g.Generation - 1, Frontier: Part(g, func(*Position) bool { return true })}
-	if s := Stand(g, at, at, l); len(s.Worked) != 0 || !s.NeedsNewCursor(at) {
+	at := Place{Member: MemberID{1}, Generation: g.Generation - 1, Frontier: SelectPositions(g, func(*Position) bool { return true })}
+	if s := PlanPoll(g, at, at, l); len(s.Worked) != 0 || !s.NeedsNewCursor(at) {
 		t.Errorf("with a cursor from before the rebalance: %+v", s)
 	}
 	at.Generation++
-	if s := Stand(g, at, at, l); len(s.Worked) != 1 || !s.Worked[0].Idle {
+	if s := PlanPoll(g, at, at, l); len(s.Worked) != 1 || !s.Worked[0].Idle {
 		t.Errorf("with a current cursor: %+v", s)
 	}
 }

@@ -14,8 +14,8 @@ type Place struct {
 	frontier.Frontier
 }
 
-// Standing says what a poll commits, releases and reads.
-type Standing struct {
+// PollPlan says what a poll commits, releases and reads.
+type PollPlan struct {
 	// Worked lists the positions to commit or release.
 	Worked []Worked
 	// Read is where to read next. It excludes revoked positions.
@@ -27,10 +27,10 @@ type Standing struct {
 	Unconfirmed bool
 }
 
-// Stand plans the poll of a member that has fetched up to read and processed up to worked.
-func Stand(g *Group, read, worked Place, v frontier.View) Standing {
-	s := Standing{}
-	at, done := read.in(g, v), worked.in(g, v)
+// PlanPoll plans the poll of a member that has fetched up to read and processed up to worked.
+func PlanPoll(g *Group, read, worked Place, v frontier.View) PollPlan {
+	s := PollPlan{}
+	at, done := read.ownedFrontier(g, v), worked.ownedFrontier(g, v)
 	leaving := func(p frontier.Position) bool {
 		return g.anyOverlaps(p.Slice, func(r Position) bool { return !r.Next.IsZero() })
 	}
@@ -70,13 +70,13 @@ func (g *Group) anyOverlaps(s storage.Slice, match func(Position) bool) bool {
 // NeedsNewCursor reports whether a poll from a cursor must return a new cursor
 // and no records. A member can only commit part of a page if the cursor before
 // that page names all of its ranges.
-func (s *Standing) NeedsNewCursor(read Place) bool {
+func (s *PollPlan) NeedsNewCursor(read Place) bool {
 	releases := slices.ContainsFunc(s.Worked, func(w Worked) bool { return w.Idle }) // with its next poll
 	return releases || s.Unconfirmed || !s.ReadsWithin(read.Frontier)
 }
 
 // ReadsWithin reports whether f names every range that the member reads next.
-func (s *Standing) ReadsWithin(f frontier.Frontier) bool {
+func (s *PollPlan) ReadsWithin(f frontier.Frontier) bool {
 	return !slices.ContainsFunc(s.Read.Positions, func(p frontier.Position) bool {
 		_, ok := f.FindOffset(p)
 		return !ok
@@ -87,7 +87,7 @@ func (s *Standing) ReadsWithin(f frontier.Frontier) bool {
 // None is released, because the member may have fetched more.
 func ListCommits(g *Group, done Place, v frontier.View) []Worked {
 	var out []Worked
-	for _, p := range done.in(g, v).Positions {
+	for _, p := range done.ownedFrontier(g, v).Positions {
 		if !g.hasPosition(p) {
 			out = append(out, Worked{Position: p})
 		}
@@ -99,8 +99,8 @@ func (g *Group) hasPosition(p frontier.Position) bool {
 	return g.anyOverlaps(p.Slice, func(r Position) bool { return r.Position == p })
 }
 
-// Awaited reports whether other members are waiting for a commit by m, because its range is revoked or was merged with theirs.
-func Awaited(g *Group, m MemberID, v frontier.View) bool {
+// IsCommitAwaited reports whether other members are waiting for a commit by m, because its range is revoked or was merged with theirs.
+func IsCommitAwaited(g *Group, m MemberID, v frontier.View) bool {
 	return slices.ContainsFunc(g.Positions, func(p Position) bool {
 		if p.Owner != m {
 			return false
@@ -117,7 +117,7 @@ func Awaited(g *Group, m MemberID, v frontier.View) bool {
 }
 
 // Place returns the member's cursor after the poll has read up to f.
-func (s *Standing) Place(g *Group, m MemberID, f frontier.Frontier) Place {
+func (s *PollPlan) Place(g *Group, m MemberID, f frontier.Frontier) Place {
 	p := Place{Member: m, Generation: g.Generation, Frontier: frontier.Frontier{Topic: f.Topic, Rotation: f.Rotation}}
 	p.Positions = slices.Concat(f.Positions, s.Held)
 	p.Sort()
@@ -125,12 +125,12 @@ func (s *Standing) Place(g *Group, m MemberID, f frontier.Frontier) Place {
 }
 
 // ownedFrontier returns the member's committed positions, advanced to p where p is ahead.
-func (p Place) in(g *Group, v frontier.View) frontier.Frontier {
-	f := Part(g, func(r *Position) bool { return r.of(p.Member, p.Generation) })
+func (p Place) ownedFrontier(g *Group, v frontier.View) frontier.Frontier {
+	f := SelectPositions(g, func(r *Position) bool { return r.isOwnedSince(p.Member, p.Generation) })
 	for _, at := range p.Positions {
 		f.Advance(at, v)
 	}
-	later := Part(g, func(r *Position) bool { return r.Owner == p.Member && r.Since > p.Generation })
+	later := SelectPositions(g, func(r *Position) bool { return r.Owner == p.Member && r.Since > p.Generation })
 	f.Topic, f.Positions = later.Topic, append(f.Positions, later.Positions...)
 	f.Sort()
 	f.Resolve(v)

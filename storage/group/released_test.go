@@ -54,7 +54,7 @@ func applyRandomCommands(rng *rand.Rand, results io.Writer) {
 		case n < 64:
 			l.restore(manifest, func(records int) int { return rng.IntN(records + 1) })
 			manifest = l.ended()
-			c.Kind, c.Start = Restore, Part(g, func(*Position) bool { return true }).Positions
+			c.Kind, c.Start = Restore, SelectPositions(g, func(*Position) bool { return true }).Positions
 		}
 		if c.Kind == Act || c.Kind == Leave {
 			c.Generation = g.Generation - uint64(rng.IntN(5)/4)

@@ -150,7 +150,7 @@ type world struct {
 	record  *Group   // as the last change has left it
 	past    []*Group // each state that a broker may still believe in
 	members []*consumer
-	leaders [2]Silence
+	leaders [2]SessionTracker
 	durable map[storage.Position]int // how many records of each key the applications have stored
 	cursors map[string]Place
 	delayed []func() bool // requests that are still in the network
@@ -178,7 +178,7 @@ func (w *world) apply(c Change) error {
 	if err != nil {
 		return err
 	}
-	f := Part(g, func(*Position) bool { return true })
+	f := SelectPositions(g, func(*Position) bool { return true })
 	if err := errors.Join(f.Check(), f.Fit(w.log)); err != nil {
 		w.Fatalf("after %+v the group stands at %+v: %v", c, g.Positions, err)
 	}
@@ -256,8 +256,8 @@ func (w *world) restore() {
 		w.owed[key] = n > came[key]
 		w.durable[key] = min(n, came[key])
 	}
-	w.members, w.past, w.leaders, w.owners = nil, nil, [2]Silence{}, map[uint64]string{}
-	start := Part(w.saved, func(*Position) bool { return true })
+	w.members, w.past, w.leaders, w.owners = nil, nil, [2]SessionTracker{}, map[uint64]string{}
+	start := SelectPositions(w.saved, func(*Position) bool { return true })
 	if err := w.apply(Change{Kind: Restore, Start: start.Positions, Generation: w.saved.Generation}); err != nil {
 		w.Fatalf("restore of %+v: %v", w.saved.Positions, err)
 	}
@@ -282,9 +282,9 @@ func (w *world) evict(leader, behind int) {
 		return
 	}
 	seen := w.past[max(0, len(w.past)-1-behind)]
-	silent, _ := w.leaders[leader].Look(func(yield func(*Group) bool) { yield(seen) }, w.now, moment)
+	silent, _ := w.leaders[leader].FindExpired(func(yield func(*Group) bool) { yield(seen) }, w.now, moment)
 	for _, c := range silent {
-		if err := w.apply(c); err != nil && !errors.Is(err, ErrNoMember) && !errors.Is(err, ErrAwake) {
+		if err := w.apply(c); err != nil && !errors.Is(err, ErrNoMember) && !errors.Is(err, ErrMemberAlive) {
 			w.Fatal(err)
 		}
 	}
@@ -359,8 +359,8 @@ func (w *world) step(keys []storage.Position) {
 	w.members = slices.DeleteFunc(w.members, func(m *consumer) bool { return m.dead })
 }
 
-// TestOneOwner: no range has two readers, each key comes in order, nothing is skipped, what was worked off never comes again, and whoever is left gets all.
-func TestOneOwner(t *testing.T) {
+// TestSimulatedGroupHasOneOwnerPerRange: no range has two readers, each key comes in order, nothing is skipped, what was worked off never comes again, and whoever is left gets all.
+func TestSimulatedGroupHasOneOwnerPerRange(t *testing.T) {
 	inv.Covers(t, "INV-G1", "INV-G3", "INV-G4", "INV-G5", "INV-G8", "INV-G9", "INV-G11", "INV-G12")
 	rounds := 20 // of 100 histories each: some faults need many
 	if testing.Short() {

@@ -85,10 +85,10 @@ func (w *world) servePoll(id MemberID, req member.Request, budget int) *response
 	if req.Commit.Cursor != "" {
 		worked = w.decodeMark(id, req.Commit)
 	}
-	if !w.applyCall(Act, id, Stand(w.record, read, worked, w.log).Worked) {
+	if !w.applyCall(Act, id, PlanPoll(w.record, read, worked, w.log).Worked) {
 		return nil
 	}
-	stand := Stand(w.record, read, worked, w.log)
+	stand := PlanPoll(w.record, read, worked, w.log)
 	f, out := stand.Read, &response{}
 	if stand.NeedsNewCursor(read) {
 		budget = 0
@@ -135,7 +135,7 @@ func (w *world) sendCall(m *consumer, serve func() (isMember bool)) error {
 	}
 	m.Renew(sent, session, member.Assignment{
 		Version: w.record.Version, Generation: w.record.Generation,
-		Revoked: len(m.revoked) > 0, CommitWanted: Awaited(w.record, m.id, w.log),
+		Revoked: len(m.revoked) > 0, CommitWanted: IsCommitAwaited(w.record, m.id, w.log),
 	})
 	return nil
 }

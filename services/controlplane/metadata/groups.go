@@ -125,7 +125,7 @@ func groupOutcome(err error) Outcome {
 		is  Outcome
 	}{
 		{group.ErrNoGroup, OutcomeNoGroup}, {group.ErrNoMember, OutcomeNoMember}, {group.ErrNotOwner, OutcomeNotOwner}, {group.ErrMembers, OutcomeHasMembers},
-		{group.ErrAwake, OutcomeConflict}, {storage.ErrTooLarge, OutcomeLimit},
+		{group.ErrMemberAlive, OutcomeConflict}, {storage.ErrTooLarge, OutcomeLimit},
 	} {
 		if errors.Is(err, o.err) {
 			return o.is

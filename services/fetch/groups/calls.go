@@ -14,7 +14,7 @@ func (s *Service) Join(ctx context.Context, req *v1.JoinRequest) (*v1.JoinRespon
 	if err != nil {
 		return nil, err
 	}
-	stand := group.Stand(m.group, group.Place{Member: m.id}, group.Place{Member: m.id}, m.lineage())
+	stand := group.PlanPoll(m.group, group.Place{Member: m.id}, group.Place{Member: m.id}, m.lineage())
 	cursor, err := token(m, &stand, stand.Read)
 	if err != nil {
 		return nil, err

@@ -257,7 +257,7 @@ func (s *Service) parseCommit(ctx context.Context, m *member, cursor string, req
 }
 
 func assignment(m *member) *v1.Assignment {
-	out := &v1.Assignment{Generation: m.group.Generation, Version: m.group.Version, Members: int32(len(m.group.Members)), CommitWanted: group.Awaited(m.group, m.id, m.lineage())}
+	out := &v1.Assignment{Generation: m.group.Generation, Version: m.group.Version, Members: int32(len(m.group.Members)), CommitWanted: group.IsCommitAwaited(m.group, m.id, m.lineage())}
 	for _, p := range m.group.Positions {
 		if p.Owner == m.id {
 			out.Ranges = append(out.Ranges, &v1.AssignedRange{Range: p.Range.String(), Slice: keySlice(p.Slice), Leaving: !p.Next.IsZero()})

@@ -25,7 +25,7 @@ func at(t storage.Time) *timestamppb.Timestamp {
 
 // whole is the group's place as a frontier of the topic.
 func whole(t *metadata.Topic, g *group.Group) frontier.Frontier {
-	f := group.Part(g, func(*group.Position) bool { return true })
+	f := group.SelectPositions(g, func(*group.Position) bool { return true })
 	f.Topic = t.UID
 	return f
 }

@@ -49,7 +49,7 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 		if err != nil {
 			return nil, err
 		}
-		return s.turn(m, &group.Standing{Read: group.Stand(m.group, group.Place{Member: m.id}, group.Place{Member: m.id}, m.lineage()).Read})
+		return s.turn(m, &group.PollPlan{Read: group.PlanPoll(m.group, group.Place{Member: m.id}, group.Place{Member: m.id}, m.lineage()).Read})
 	}
 	m, err := s.find(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
 	if err != nil {
@@ -72,11 +72,11 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 			return nil, err
 		}
 	}
-	err = s.tell(ctx, m, group.Act, func() []group.Worked { return group.Stand(m.group, read, worked, m.lineage()).Worked })
+	err = s.tell(ctx, m, group.Act, func() []group.Worked { return group.PlanPoll(m.group, read, worked, m.lineage()).Worked })
 	if err != nil {
 		return nil, err
 	}
-	stand := group.Stand(m.group, read, worked, m.lineage())
+	stand := group.PlanPoll(m.group, read, worked, m.lineage())
 	if stand.NeedsNewCursor(read) {
 		return s.turn(m, &stand)
 	}
@@ -84,7 +84,7 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 }
 
 // turn is an empty page whose cursor names what the member reads from here on.
-func (s *Service) turn(m *member, stand *group.Standing) (*v1.PollResponse, error) {
+func (s *Service) turn(m *member, stand *group.PollPlan) (*v1.PollResponse, error) {
 	cursor, err := token(m, stand, stand.Read)
 	if err != nil {
 		return nil, err
@@ -92,7 +92,7 @@ func (s *Service) turn(m *member, stand *group.Standing) (*v1.PollResponse, erro
 	return answer(m, &v1.FetchResponse{Cursor: cursor}), nil
 }
 
-func token(m *member, stand *group.Standing, f frontier.Frontier) (string, error) {
+func token(m *member, stand *group.PollPlan, f frontier.Frontier) (string, error) {
 	f.Topic = m.topic.UID
 	p := stand.Place(m.group, m.id, f)
 	return p.MemberToken(m.id, p.Generation)
@@ -104,7 +104,7 @@ func answer(m *member, page *v1.FetchResponse) *v1.PollResponse {
 
 // read returns the next page. It ends early when the member's part of the group changes.
 func (s *Service) read(
-	ctx context.Context, m *member, stand *group.Standing, page *v1.FetchRequest, end *frontier.Frontier,
+	ctx context.Context, m *member, stand *group.PollPlan, page *v1.FetchRequest, end *frontier.Frontier,
 ) (*v1.PollResponse, error) {
 	page.WaitMs = min(page.GetWaitMs(), int32(m.info.SessionMS/3)) // it must show itself within its session
 	if len(stand.Held) > 0 {                                       // others wait for a range, which the next call may give up
@@ -116,7 +116,7 @@ func (s *Service) read(
 	part := fetch.Part{
 		End:    end,
 		Wake:   wake,
-		Over:   func() bool { return !group.SamePart(m.group, s.deps.Records.CachedGroup(id), m.id) },
+		Over:   func() bool { return !group.SameAssignment(m.group, s.deps.Records.CachedGroup(id), m.id) },
 		Cursor: func(f frontier.Frontier) (string, error) { return token(m, stand, f) },
 	}
 	if part.Over() { // since the record was read

@@ -48,7 +48,7 @@ func (s *Service) Run(ctx context.Context) {
 
 // sights are what Run has seen of the groups.
 type sights struct {
-	silence  group.Silence
+	silence  group.SessionTracker
 	arranged map[*group.Group]*metadata.Topic // records that fit this state of their topic: neither ever changes
 }
 
@@ -58,7 +58,7 @@ func (s *Service) due(seen *sights, now storage.Time) (out []metadata.GroupChang
 	add := func(g controlplane.NamedGroup, c group.Change) {
 		out = append(out, metadata.GroupChange{TopicName: g.Topic.Name, Topic: g.Topic.UID, Group: g.Name, Change: c})
 	}
-	silent, who := seen.silence.Look(func(yield func(*group.Group) bool) {
+	silent, who := seen.silence.FindExpired(func(yield func(*group.Group) bool) {
 		for _, v := range s.deps.Records.Vnodes() {
 			if !s.deps.Records.Leader(v) {
 				continue
@@ -67,7 +67,7 @@ func (s *Service) due(seen *sights, now storage.Time) (out []metadata.GroupChang
 				if len(g.Members) == 0 {
 					return true
 				}
-				if seen.arranged[g.Group] != g.Topic && group.Outgrown(g.Group, metadata.Lineage{Topic: g.Topic}) {
+				if seen.arranged[g.Group] != g.Topic && group.HasFinishedRange(g.Group, metadata.Lineage{Topic: g.Topic}) {
 					add(g, group.Change{Kind: group.Arrange})
 				} else {
 					arranged[g.Group] = g.Topic

@@ -169,7 +169,7 @@ func (s *Service) places(ctx context.Context, t *metadata.Topic) (groups []contr
 
 // PlaceOf converts a group's committed position to its manifest form.
 func PlaceOf(name string, g *group.Group) manifest.GroupPlace {
-	f := group.Part(g, func(*group.Position) bool { return true })
+	f := group.SelectPositions(g, func(*group.Position) bool { return true })
 	at := manifest.Group{Name: name, Generation: g.Generation, Frontier: f}
 	return manifest.GroupPlace{Group: at, Committed: g.Committed}
 }

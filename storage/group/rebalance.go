@@ -6,7 +6,7 @@ import (
 )
 
 // rebalance spreads the positions evenly over the members, and moves as few as possible. An unowned position is assigned immediately, any other when its owner releases it.
-func (e *edit) arrange() {
+func (e *edit) rebalance() {
 	if len(e.Members) == 0 {
 		return
 	}
@@ -18,7 +18,7 @@ func (e *edit) arrange() {
 		}
 		has[to[i]]++
 	}
-	room := e.room(has)
+	room := e.computeQuotas(has)
 	var free []int
 	for i := range to {
 		if to[i].IsZero() {
@@ -54,12 +54,12 @@ func (e *edit) arrange() {
 		room[to[i]]--
 	}
 	for i := range e.Positions {
-		e.want(&e.Positions[i], to[i])
+		e.setTarget(&e.Positions[i], to[i])
 	}
 }
 
 // computeQuotas returns how many positions each member must gain, or lose if negative. The remainder goes to the members that already have most.
-func (e *edit) room(has map[MemberID]int) map[MemberID]int {
+func (e *edit) computeQuotas(has map[MemberID]int) map[MemberID]int {
 	order := slices.Clone(e.Members)
 	slices.SortStableFunc(order, func(a, b Member) int { return cmp.Compare(has[b.ID], has[a.ID]) })
 	room := make(map[MemberID]int, len(order))
@@ -74,7 +74,7 @@ func (e *edit) room(has map[MemberID]int) map[MemberID]int {
 }
 
 // setTarget records that p should belong to m.
-func (e *edit) want(p *Position, m MemberID) {
+func (e *edit) setTarget(p *Position, m MemberID) {
 	next := m
 	if m == p.Owner {
 		next = MemberID{}
@@ -84,6 +84,6 @@ func (e *edit) want(p *Position, m MemberID) {
 	}
 	p.Next, e.reassigned = next, true
 	if p.Owner.IsZero() {
-		e.give(p)
+		e.transferOwnership(p)
 	}
 }
