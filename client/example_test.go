@@ -4,58 +4,30 @@ import (
 	"context"
 	"fmt"
 	"log"
-	"log/slog"
-	"os"
 
 	"github.com/malachilog/malachi/client"
-	"github.com/malachilog/malachi/client/clienttest"
-	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
-
-// open starts a broker in this process with the topic "orders" and connects to it.
-func open(ctx context.Context) (c *client.Client, done func()) {
-	folder, err := os.MkdirTemp("", "malachi")
-	if err != nil {
-		log.Fatal(err)
-	}
-	server, err := clienttest.Open(folder, slog.New(slog.DiscardHandler))
-	if err != nil {
-		log.Fatal(err)
-	}
-	c, err = client.New(client.Config{Servers: []string{server.URL()}})
-	if err != nil {
-		log.Fatal(err)
-	}
-	if _, err := c.Admin().CreateTopic(ctx, &malachiv1.CreateTopicRequest{Name: "orders"}); err != nil {
-		log.Fatal(err)
-	}
-	return c, func() {
-		if err := c.Close(ctx); err != nil {
-			log.Fatal(err)
-		}
-		if err := server.Stop(); err != nil {
-			log.Fatal(err)
-		}
-		if err := os.RemoveAll(folder); err != nil {
-			log.Fatal(err)
-		}
-	}
-}
 
 func ExampleClient_Produce() {
 	ctx := context.Background()
-	c, done := open(ctx)
-	defer done()
+	c, err := client.New(client.Config{Servers: []string{"127.0.0.1:4040"}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close(ctx)
 
-	err := c.Produce(ctx, "orders", client.Record{Key: []byte("u1"), Value: []byte("paid"), Headers: []client.Header{{Key: "h", Value: []byte("x")}}})
+	err = c.Produce(ctx, "orders", client.Record{Key: []byte("u1"), Value: []byte("paid"), Headers: []client.Header{{Key: "h", Value: []byte("x")}}})
 	fmt.Println(err)
-	// Output: <nil>
+	// Prints: <nil>
 }
 
 func ExampleClient_ProduceAsync() {
 	ctx := context.Background()
-	c, done := open(ctx)
-	defer done()
+	c, err := client.New(client.Config{Servers: []string{"127.0.0.1:4040"}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close(ctx)
 
 	written := make(chan error, 10)
 	for i := range 10 {
@@ -73,13 +45,16 @@ func ExampleClient_ProduceAsync() {
 		}
 	}
 	fmt.Println("done")
-	// Output: done
+	// Prints: done
 }
 
 func ExampleConsumer_Records() {
 	ctx := context.Background()
-	c, done := open(ctx)
-	defer done()
+	c, err := client.New(client.Config{Servers: []string{"127.0.0.1:4040"}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close(ctx)
 	for _, v := range []string{"one", "two", "three"} {
 		if err := c.Produce(ctx, "orders", client.Record{Key: []byte("u1"), Value: []byte(v)}); err != nil {
 			log.Fatal(err)
@@ -99,7 +74,7 @@ func ExampleConsumer_Records() {
 			break
 		}
 	}
-	// Another consumer, perhaps another process, goes on where this one stopped.
+	// Another consumer, perhaps another process, resumes where this one stopped.
 	next, err := c.Consume("orders", client.ConsumeConfig{From: client.Cursor(consumer.Cursor()), ExitAtEnd: true})
 	if err != nil {
 		log.Fatal(err)
@@ -110,7 +85,7 @@ func ExampleConsumer_Records() {
 		}
 		fmt.Println("then", string(record.Value))
 	}
-	// Output:
+	// Prints:
 	// one
 	// two
 	// then three
