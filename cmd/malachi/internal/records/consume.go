@@ -195,7 +195,15 @@ func consume(cmd *cobra.Command, std terminal.Streams, topics []string, f consum
 			}
 			return sorted.add(r.Time, line)
 		}
-		as.cursors = nil // until all is written
+		as.cursors = nil   // until all is written
+		if f.group != "" { // only written records may be committed
+			as.flush = func() error {
+				if err := sorted.writeTo(out.write); err != nil {
+					return err
+				}
+				return out.flushNow()
+			}
+		}
 	}
 	var readers []*reader
 	if f.group != "" {

@@ -3,8 +3,10 @@ package records
 import (
 	"context"
 	"errors"
+	"math"
 	"os"
 	"os/signal"
+	"sync"
 	"syscall"
 	"time"
 
@@ -31,8 +33,6 @@ func (f *consumeFlags) checkGroup(given func(flag string) bool) error {
 		return nil
 	case f.cursorFile != "":
 		return exit.Usage("--cursor-file and --group exclude each other: the group keeps its place in the cluster")
-	case f.merge.Value != "":
-		return exit.Usage("--merge and --group exclude each other: sorting needs all records, and a member gets only some")
 	}
 	return nil
 }
@@ -44,12 +44,24 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) 
 	signal.Notify(closed, syscall.SIGPIPE)
 	var readers []*reader
 	all, reading := errgroup.WithContext(ctx)
+	// With --merge, nothing is written or committed until every topic is read.
+	var sorting sync.WaitGroup
+	sorting.Add(len(topics))
+	var commitEvery time.Duration
+	if f.merge.Value != "" {
+		commitEvery = math.MaxInt64
+	}
 	for _, topic := range topics {
 		r := as
 		r.topic = topic
 		r.tellGroupStays(ctx, f)
 		some, stop := context.WithCancelCause(reading)
+		allowOutput := sync.OnceFunc(sorting.Done)
 		flush := func() error {
+			if f.merge.Value != "" {
+				allowOutput()
+				sorting.Wait()
+			}
 			err := r.flush()
 			if err != nil {
 				stop(err)
@@ -59,12 +71,16 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) 
 		members := 0
 		m, err := r.session.ConsumeGroup(topic, f.group, client.GroupConfig{
 			From: as.config.From, Until: as.config.Until, ExitAtEnd: f.exitAtEnd, FailOnGap: f.failOnGap,
-			Name: f.member, Session: f.session, WorkTimeout: f.workTimeout,
+			Name: f.member, Session: f.session, WorkTimeout: f.workTimeout, CommitEvery: commitEvery,
 			OnLost: func(cause error) {
 				terminal.Say(r.std.Err, "malachi: group %s: lost the ranges of %s: %v", f.group, topic, cause)
 			},
 			OnGap: func(g client.Gap) { terminal.Say(r.std.Err, "malachi: gap: %s", gapText(g)) },
 			OnAssign: func(a client.Assigned) {
+				if a.Members > 1 && members <= 1 && f.merge.Value != "" {
+					allowOutput() // two processes could otherwise wait for each other's ranges
+					terminal.Say(r.std.Err, "malachi: group %s has other members: --merge sorts only the records between two commits", f.group)
+				}
 				members = a.Members
 				r.tellAssigned(f.group, a)
 			},
@@ -76,6 +92,7 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) 
 		readers = append(readers, &r)
 		all.Go(func() error {
 			defer stop(nil)
+			defer allowOutput()
 			err := r.readMember(some, m)
 			if err == nil && members > 1 {
 				terminal.Say(r.std.Err, "malachi: the ranges of other members may have unread records: see malachi group describe %s %s",

@@ -84,9 +84,18 @@ func (m *merger) spill(files []*os.File) error {
 	return err
 }
 
-// writeTo gives all records in order.
+// writeTo writes all records in order. On success the merger is empty.
 func (m *merger) writeTo(write func(record []byte) error) error {
-	return merge(m.sources(m.files), func(t timed) error { return write(t.record) })
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if err := merge(m.sources(m.files), func(t timed) error { return write(t.record) }); err != nil {
+		return err
+	}
+	m.close()
+	m.files = nil
+	m.held = nil
+	m.bytes = 0
+	return nil
 }
 
 // close gives the files back.
