@@ -18,6 +18,8 @@ const module = "github.com/malachilog/malachi"
 type pkg struct {
 	ImportPath string
 	Imports    []string
+	Dir        string
+	GoFiles    []string // without tests
 }
 
 func load(t *testing.T) []pkg {
@@ -31,7 +33,7 @@ func load(t *testing.T) []pkg {
 	}); err != nil {
 		t.Fatal(err)
 	}
-	cmd := exec.CommandContext(t.Context(), "go", "list", "-json=ImportPath,Imports", module+"/...")
+	cmd := exec.CommandContext(t.Context(), "go", "list", "-json=ImportPath,Imports,Dir,GoFiles", module+"/...")
 	out, err := cmd.Output()
 	if err != nil {
 		t.Fatalf("go list: %v", err)
@@ -70,7 +72,8 @@ func service(path string) string {
 
 // services that may be imported by other services: vocabulary of the wire, of the metadata, of placement, and of what telemetry binds. All others meet in
 // services/broker.
-var shared = []string{"services/rpc", "services/rpc/codec", "services/controlplane", "services/controlplane/metadata", "services/controlplane/root", "services/controlplane/watch", "services/replica", "services/repair", "services/repair/heal", "services/transport", "services/replica/wire",
+var shared = []string{"services/rpc", "services/rpc/codec", "services/controlplane", "services/controlplane/metadata", "services/controlplane/root", "services/controlplane/watch",
+	"services/controlplane/reconciler", "services/controlplane/recovery", "services/replica", "services/repair", "services/repair/heal", "services/transport", "services/replica/wire",
 	"services/placement", "services/tier", "services/tier/restore", "services/tier/sweep"}
 
 func violations(all []pkg) (out []string) {
@@ -106,7 +109,7 @@ func violations(all []pkg) (out []string) {
 					out = append(out, from+" imports "+to+", which is for tests")
 				case slices.Contains(drivers, to) && from != "tiering/objectstore/bucketurl":
 					out = append(out, from+" imports "+to+": drivers are opened by tiering/objectstore/bucketurl")
-				case to == "tiering/objectstore/objecttest":
+				case to == "tiering/objectstore/objecttest", to == "services/internal/fakecluster":
 					out = append(out, from+" imports "+to+", which is for tests")
 				case from == "client" || from == "client/clienttest":
 					allowed := strings.HasPrefix(to, "storage") || to == "services/rpc/codec" || to == "internal/pause" || from == "client/clienttest" && (to == "client" || to == "services/broker")
@@ -144,23 +147,23 @@ func TestArrows(t *testing.T) {
 // TestTheCheckSees gives the check one of each fault.
 func TestTheCheckSees(t *testing.T) {
 	bad := []pkg{
-		{module + "/storage/journal", []string{module + "/services/rpc"}},
-		{module + "/services/produce", []string{module + "/services/fetch"}},
-		{module + "/services/fetch", []string{"github.com/lni/dragonboat/v4"}},
-		{module + "/storage/frontier", []string{"time"}},
-		{module + "/client", []string{module + "/services/broker"}},
-		{module + "/services/broker", []string{"github.com/hashicorp/memberlist"}},
-		{module + "/services/placement", []string{"math/rand/v2"}},
-		{module + "/tiering/objectstore", []string{"github.com/aws/aws-sdk-go-v2/service/s3"}},
-		{module + "/tiering/objectstore/s3store", []string{"github.com/minio/minio-go/v7"}},
-		{module + "/tiering/objectstore/objecttest", []string{"github.com/versity/versitygw/s3api"}},
-		{module + "/services/tier/upload", []string{module + "/tiering/objectstore/dirstore"}},
-		{module + "/tiering/objectstore", []string{module + "/services/rpc"}},
-		{module + "/services/broker", []string{module + "/tiering/objectstore/objecttest"}},
-		{module + "/internal/load", []string{module + "/client"}},
-		{module + "/terraform/provider", []string{module + "/services/broker"}},
-		{module + "/cmd/malachi", []string{module + "/terraform/provider"}},
-		{module + "/cmd/malachi", []string{"github.com/hashicorp/terraform-plugin-framework/types"}},
+		{ImportPath: module + "/storage/journal", Imports: []string{module + "/services/rpc"}},
+		{ImportPath: module + "/services/produce", Imports: []string{module + "/services/fetch"}},
+		{ImportPath: module + "/services/fetch", Imports: []string{"github.com/lni/dragonboat/v4"}},
+		{ImportPath: module + "/storage/frontier", Imports: []string{"time"}},
+		{ImportPath: module + "/client", Imports: []string{module + "/services/broker"}},
+		{ImportPath: module + "/services/broker", Imports: []string{"github.com/hashicorp/memberlist"}},
+		{ImportPath: module + "/services/placement", Imports: []string{"math/rand/v2"}},
+		{ImportPath: module + "/tiering/objectstore", Imports: []string{"github.com/aws/aws-sdk-go-v2/service/s3"}},
+		{ImportPath: module + "/tiering/objectstore/s3store", Imports: []string{"github.com/minio/minio-go/v7"}},
+		{ImportPath: module + "/tiering/objectstore/objecttest", Imports: []string{"github.com/versity/versitygw/s3api"}},
+		{ImportPath: module + "/services/tier/upload", Imports: []string{module + "/tiering/objectstore/dirstore"}},
+		{ImportPath: module + "/tiering/objectstore", Imports: []string{module + "/services/rpc"}},
+		{ImportPath: module + "/services/broker", Imports: []string{module + "/tiering/objectstore/objecttest"}},
+		{ImportPath: module + "/internal/load", Imports: []string{module + "/client"}},
+		{ImportPath: module + "/terraform/provider", Imports: []string{module + "/services/broker"}},
+		{ImportPath: module + "/cmd/malachi", Imports: []string{module + "/terraform/provider"}},
+		{ImportPath: module + "/cmd/malachi", Imports: []string{"github.com/hashicorp/terraform-plugin-framework/types"}},
 	}
 	if got := violations(bad); len(got) != len(bad) {
 		t.Errorf("of %d faults it sees %d: %v", len(bad), len(got), got)

@@ -27,7 +27,7 @@ type ControlPlane interface {
 	DeleteTopic(context.Context, controlplane.TopicDelete) error
 	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	ListTopics(ctx context.Context, prefix, after string, limit int) ([]*metadata.Topic, bool, error)
-	Brokers(context.Context) ([]root.Broker, error)
+	ReadBrokers(context.Context) ([]root.Broker, error)
 	// CachedState is what was last applied here of what is cluster-wide. Not to be written to.
 	CachedState() *root.State
 	Status() controlplane.Status

@@ -26,7 +26,7 @@ type Cluster interface {
 	DeletePolicy(ctx context.Context, name string, expectVersion uint64) error
 	SetBrokerState(ctx context.Context, id storage.BrokerID, state root.BrokerState) error
 	RaiseLevel(ctx context.Context, to storage.Level) error
-	Groups() []controlplane.GroupStatus
+	RaftGroups() []controlplane.RaftGroupStatus
 }
 
 // Peers is what this broker knows of the others.
@@ -68,7 +68,7 @@ func (s *Service) SetBrokerState(ctx context.Context, req *v1.SetBrokerStateRequ
 	if err := s.deps.Cluster.SetBrokerState(ctx, id, to); err != nil {
 		return nil, err
 	}
-	brokers, err := s.deps.ControlPlane.Brokers(ctx)
+	brokers, err := s.deps.ControlPlane.ReadBrokers(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("set state of broker %s: %w", id, err)
 	}
@@ -145,7 +145,7 @@ func (s *Service) GetClusterStatus(ctx context.Context, req *v1.GetClusterStatus
 	st := s.deps.ControlPlane.Status()
 	call, cancel := context.WithTimeout(ctx, rootPatience)
 	defer cancel()
-	brokers, err := s.deps.ControlPlane.Brokers(call)
+	brokers, err := s.deps.ControlPlane.ReadBrokers(call)
 	old := errors.Is(err, storage.ErrUnavailable) && !errors.Is(err, storage.ErrClosed) && ctx.Err() == nil
 	switch {
 	case old:
@@ -159,7 +159,7 @@ func (s *Service) GetClusterStatus(ctx context.Context, req *v1.GetClusterStatus
 	for _, b := range brokers {
 		parts = append(parts, part{"b" + b.ID.String(), func() { out.Brokers = append(out.Brokers, s.broker(b, states)) }})
 	}
-	for _, g := range s.deps.Cluster.Groups() {
+	for _, g := range s.deps.Cluster.RaftGroups() {
 		m := &v1.MetadataGroup{Vnode: int32(g.Vnode), Voters: ids(g.Voters), NonVoting: ids(g.NonVoting), Applied: g.Applied, Waits: g.Waits}
 		if g.Leader != 0 {
 			m.Leader = g.Leader.String()

@@ -36,7 +36,7 @@ func (s *Service) member(ctx context.Context, text string) (storage.BrokerID, er
 	if err != nil {
 		return 0, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "broker %.40q: want 16 hex digits: see malachi broker list", text)
 	}
-	brokers, err := s.deps.ControlPlane.Brokers(ctx)
+	brokers, err := s.deps.ControlPlane.ReadBrokers(ctx)
 	if err != nil {
 		return 0, fmt.Errorf("broker %s: %w", id, err)
 	}

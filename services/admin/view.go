@@ -29,7 +29,7 @@ const askAllPatience = 3 * time.Second
 // Shards reports on the metadata shards.
 type Shards interface {
 	Vnodes() []uint32
-	Groups() []controlplane.GroupStatus
+	RaftGroups() []controlplane.RaftGroupStatus
 	ReadVnode(context.Context, uint32) (*metadata.View, error)
 	CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool)
 }
@@ -198,7 +198,7 @@ func (cv *ClusterView) askOthers(f func(storage.BrokerID, *connect.Client)) {
 // vnodeLeaders is who leads each vnode, as far as it is known here.
 func (cv *ClusterView) vnodeLeaders() map[uint32]storage.BrokerID {
 	out := map[uint32]storage.BrokerID{}
-	for _, g := range cv.deps.ControlPlane.Groups() {
+	for _, g := range cv.deps.ControlPlane.RaftGroups() {
 		if g.Vnode >= 0 {
 			out[uint32(g.Vnode)] = g.Leader
 		}

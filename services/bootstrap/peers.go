@@ -13,7 +13,7 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
-	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/reconciler"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
@@ -21,7 +21,7 @@ import (
 // RaftReplicas reports on this broker's replicas of the Raft groups.
 type RaftReplicas interface {
 	Replica(ctx context.Context, group uint64, number uint32) (storage.Boot, error)
-	Numbers(context.Context, storage.BrokerID) (controlplane.Told, error)
+	Numbers(context.Context, storage.BrokerID) (reconciler.Told, error)
 }
 
 // RaftGroupServer implements intrav1connect.GroupServiceHandler, which is about Raft groups, not consumer groups.
@@ -104,9 +104,9 @@ func (n *Node) hello(ctx context.Context, c *connect.Client) *intrav1.HelloRespo
 }
 
 // FetchReplicaNumbers asks all other brokers under which numbers this one takes part in the metadata's groups. The highest count: a number never falls.
-func (n *Node) FetchReplicaNumbers(ctx context.Context) (controlplane.Told, error) {
+func (n *Node) FetchReplicaNumbers(ctx context.Context) (reconciler.Told, error) {
 	var mu sync.Mutex // of what follows
-	told, answers := controlplane.Told{Numbers: map[uint64]uint32{}}, 0
+	told, answers := reconciler.Told{Numbers: map[uint64]uint32{}}, 0
 	n.askAll(ctx, askPatience, func(ctx context.Context, _ string, c *connect.Client) {
 		if h := n.hello(ctx, c); h == nil || storage.BrokerID(h.GetBroker()) == n.cfg.Self {
 			return

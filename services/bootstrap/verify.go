@@ -14,7 +14,7 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
-	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/reconciler"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -131,7 +131,7 @@ func (n *Node) ExplainRejection(ctx context.Context, refusal error) error {
 		return nil
 	}
 	if told, err := n.FetchReplicaNumbers(ctx); err == nil && told.Removed {
-		return controlplane.ErrRemoved
+		return reconciler.ErrRemoved
 	}
 	return refusal
 }

@@ -175,7 +175,7 @@ func (n *network) answer(h http.Handler) { n.peerHandler.Store(&h) }
 func (n *network) registered(b *Broker) {
 	n.answer(rpc.PeerHandler(b.log, b.self, func(s *connect.Server) {
 		intrav1connect.RegisterClusterServiceHandler(s, b.node.Discovery)
-		intrav1connect.RegisterGroupServiceHandler(s, bootstrap.RaftGroupServer{Self: b.self, Replicas: b.cp})
+		intrav1connect.RegisterGroupServiceHandler(s, bootstrap.RaftGroupServer{Self: b.self, Replicas: b.cp.Reconciler})
 		intrav1connect.RegisterReplicaServiceHandler(s, replica.NewServer(b.replicas, b.tier.Audit.SeeObject))
 		intrav1connect.RegisterHealthServiceHandler(s, b.health)
 		intrav1connect.RegisterCoordinatorServiceHandler(s, coordinatorServer{coordinator.NewServer(b.coord), repair.ResolveHandler{Service: b.repair}})

@@ -17,6 +17,7 @@ import (
 
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
@@ -29,7 +30,7 @@ import (
 
 // Recovery is the plan or the result of a cluster recovery.
 type Recovery struct {
-	controlplane.Recovery
+	recovery.Report
 	// Merged reports what the buckets add.
 	Merged *restore.Merged
 }
@@ -60,8 +61,8 @@ func Recover(ctx context.Context, cfg Config, log *slog.Logger, lost []storage.B
 	}
 	r := &recoverer{b: &Broker{cfg: cfg, fs: fs, dir: dir, log: log}}
 	var planErr error
-	order := controlplane.RecoverOrder{Lost: lost, Boot: m.Boot + 1, Rebuild: r.rebuildMetadata}
-	order.Decide = func(found controlplane.Recovery) bool {
+	order := recovery.Request{Lost: lost, Boot: m.Boot + 1, Rebuild: r.rebuildMetadata}
+	order.Decide = func(found recovery.Report) bool {
 		out, planErr = r.makePlan(ctx, found)
 		return planErr == nil && decide(out)
 	}
@@ -81,7 +82,7 @@ type recoverer struct {
 
 // makePlan reads the buckets and previews the merge. It does not read replicas,
 // because that takes a replay of the journal.
-func (r *recoverer) makePlan(ctx context.Context, found controlplane.Recovery) (Recovery, error) {
+func (r *recoverer) makePlan(ctx context.Context, found recovery.Report) (Recovery, error) {
 	r.survey = r.surveyBuckets(ctx, found.Metadata)
 	if err := ctx.Err(); err != nil {
 		return Recovery{}, err
@@ -99,7 +100,7 @@ func (r *recoverer) makePlan(ctx context.Context, found controlplane.Recovery) (
 		return Recovery{}, err
 	}
 	r.skipped = len(merged.Skipped)
-	inBucket := func(a controlplane.Affected) bool {
+	inBucket := func(a recovery.Affected) bool {
 		for _, v := range merged.Metadata.Vnodes {
 			if t := v.TopicByUID(a.Segment.Range.Topic); t != nil {
 				seg := t.Segment(a.Segment)
@@ -113,7 +114,7 @@ func (r *recoverer) makePlan(ctx context.Context, found controlplane.Recovery) (
 	return Recovery{found, merged}, nil
 }
 
-func (r *recoverer) surveyBuckets(ctx context.Context, m controlplane.Metadata) *restore.Survey {
+func (r *recoverer) surveyBuckets(ctx context.Context, m recovery.Metadata) *restore.Survey {
 	var opened []*bucketurl.Bucket
 	defer func() {
 		for _, b := range opened {
@@ -137,7 +138,7 @@ func (r *recoverer) surveyBuckets(ctx context.Context, m controlplane.Metadata) 
 
 // rebuildMetadata merges again, now with the replicas on the disk. The journal
 // replay is that of a normal start, so a crash after it loses nothing.
-func (r *recoverer) rebuildMetadata(found controlplane.Recovery) (none controlplane.Metadata, err error) {
+func (r *recoverer) rebuildMetadata(found recovery.Report) (none recovery.Metadata, err error) {
 	b := r.b
 	sizes := journal.Config{FileBytes: b.cfg.JournalFileBytes, MaxBytes: b.cfg.JournalMaxBytes}
 	store, err := rangelog.Open(rangelog.Config{Journal: sizes, DiskReserve: b.cfg.DiskReserve, MustExist: true},

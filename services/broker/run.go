@@ -9,7 +9,7 @@ import (
 	"connectrpc.com/grpchealth"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/reconciler"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -116,7 +116,7 @@ func (b *Broker) handOver(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, b.cfg.DrainGrace/2)
 	defer cancel()
 	b.coord.HandOver(ctx)
-	if err := b.cp.HandOver(ctx); err != nil {
+	if err := b.cp.Reconciler.HandOver(ctx); err != nil {
 		b.log.InfoContext(ctx, "not every metadata group was handed over", "error", err)
 	}
 }
@@ -162,4 +162,4 @@ func keysDiffer(at string) string {
 }
 
 // ErrRemoved ends a broker that was decommissioned, once the cluster has removed it: nothing is wrong, and nothing is left to do.
-var ErrRemoved = controlplane.ErrRemoved
+var ErrRemoved = reconciler.ErrRemoved

@@ -5,18 +5,16 @@ import (
 	"errors"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/storage"
 )
 
-// The lookups in this file use what this broker has applied, which may be
-// arbitrarily old. They never justify a final error or a deletion; read.go has
-// the ones that do.
+// TopicCache looks up topics in the state that this broker has applied, which may be arbitrarily stale. A result never justifies a final error or a deletion; use Topics.ReadTopic for that.
+type TopicCache struct{ core *Core }
 
 // CachedTopic finds a topic by name in what this broker has applied, without a lock, an allocation or a message. False: not known
 // here, which does not mean that there is none; ask ReadTopic.
-func (c *ControlPlane) CachedTopic(name string) (*metadata.Topic, bool) {
-	r := c.routes.Load().find(name)
+func (c TopicCache) CachedTopic(name string) (*metadata.Topic, bool) {
+	r := c.core.routes.Load().find(name)
 	if r == nil {
 		return nil, false
 	}
@@ -25,8 +23,8 @@ func (c *ControlPlane) CachedTopic(name string) (*metadata.Topic, bool) {
 }
 
 // CachedTopicByUID is CachedTopic by uid, over all vnodes. It also finds deleting topics.
-func (c *ControlPlane) CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool) {
-	for _, r := range c.routes.Load().vnodes {
+func (c TopicCache) CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool) {
+	for _, r := range c.core.routes.Load().vnodes {
 		if t := r.view.Load().TopicByUID(uid); t != nil {
 			return t, true
 		}
@@ -35,11 +33,11 @@ func (c *ControlPlane) CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, 
 }
 
 // CachedActiveTopic finds an active topic by uid. Errors: see metadata.View.ActiveTopic.
-func (c *ControlPlane) CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic, error) {
+func (c TopicCache) CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic, error) {
 	if t, ok := c.CachedTopicByUID(uid); ok && t.State == metadata.TopicActive {
 		return t, nil // the append path does not search tombstones
 	}
-	for _, r := range c.routes.Load().vnodes {
+	for _, r := range c.core.routes.Load().vnodes {
 		if t, err := r.view.Load().ActiveTopic(uid); !errors.Is(err, metadata.ErrNotApplied) {
 			return t, err
 		}
@@ -48,8 +46,8 @@ func (c *ControlPlane) CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic,
 }
 
 // CachedTopics are the active topics of one vnode in what this broker has applied, by name.
-func (c *ControlPlane) CachedTopics(vnode uint32) []*metadata.Topic {
-	r := c.routes.Load().vnode(vnode)
+func (c TopicCache) CachedTopics(vnode uint32) []*metadata.Topic {
+	r := c.core.routes.Load().vnode(vnode)
 	if r == nil {
 		return nil
 	}
@@ -64,8 +62,8 @@ func (c *ControlPlane) CachedTopics(vnode uint32) []*metadata.Topic {
 }
 
 // CachedDeleting are the topics of one vnode that wait for ForgetTopic, in what this broker has applied, by uid.
-func (c *ControlPlane) CachedDeleting(vnode uint32) []*metadata.Topic {
-	r := c.routes.Load().vnode(vnode)
+func (c TopicCache) CachedDeleting(vnode uint32) []*metadata.Topic {
+	r := c.core.routes.Load().vnode(vnode)
 	if r == nil {
 		return nil
 	}
@@ -77,18 +75,15 @@ func (c *ControlPlane) CachedDeleting(vnode uint32) []*metadata.Topic {
 	return out
 }
 
-// Watch begins to collect changes of all topics of this broker's vnodes. The first Take says All. Close it when done.
-func (c *ControlPlane) Watch() *watch.Watcher { return c.changes.Watch() }
-
 // Changed returns a channel that has a token after each change of the topic, until done is called.
-func (c *ControlPlane) Changed(uid storage.TopicUID) (changed <-chan struct{}, done func()) {
-	return c.changes.Wait(uid)
+func (c TopicCache) Changed(uid storage.TopicUID) (changed <-chan struct{}, done func()) {
+	return c.core.changes.Wait(uid)
 }
 
 // Await returns the topic as soon as until is true of it in the local view: at once, or after a change. Errors: ctx's; a stop's;
 // storage.ErrTopicNotFound when its deletion is recorded. A topic that is not applied here yet is waited for.
-func (c *ControlPlane) Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error) {
-	ch, done := c.changes.Wait(uid) // before the first look, so that no change falls between
+func (c TopicCache) Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error) {
+	ch, done := c.core.changes.Wait(uid) // before the first look, so that no change falls between
 	defer done()
 	for {
 		if t, ok := c.CachedTopicByUID(uid); ok && until(t) {
@@ -101,9 +96,9 @@ func (c *ControlPlane) Await(ctx context.Context, uid storage.TopicUID, until fu
 		case <-ch:
 		case <-ctx.Done():
 			return nil, ctx.Err()
-		case <-c.stopped:
-			return nil, c.stopErr
-		case <-c.closed:
+		case <-c.core.stopped:
+			return nil, c.core.stopErr
+		case <-c.core.closed:
 			return nil, storage.ErrClosed
 		}
 	}

@@ -28,8 +28,9 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
+	"github.com/malachilog/malachi/services/controlplane/rafttransport"
+	"github.com/malachilog/malachi/services/controlplane/reconciler"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/controlplane/wire"
 	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
 )
@@ -39,7 +40,7 @@ type cluster struct {
 	t     *testing.T
 	id    storage.ClusterID
 	nodes []*peer
-	tls   wire.Security
+	tls   rafttransport.Security
 
 	gone     int // brokers that are not in nodes any more
 	settings func(*Config)
@@ -98,11 +99,11 @@ func (cl *cluster) probe(ctx context.Context, b storage.BrokerID, group uint64, 
 	if cp == nil {
 		return 0, storage.ErrUnavailable
 	}
-	return cp.Replica(ctx, group, number)
+	return cp.Reconciler.Replica(ctx, group, number)
 }
 
 // tell asks all others what they know of a broker.
-func (cl *cluster) tell(ctx context.Context, b storage.BrokerID) (told Told, err error) {
+func (cl *cluster) tell(ctx context.Context, b storage.BrokerID) (told reconciler.Told, err error) {
 	var others []*ControlPlane
 	cl.set(func() {
 		for _, p := range cl.nodes {
@@ -113,7 +114,7 @@ func (cl *cluster) tell(ctx context.Context, b storage.BrokerID) (told Told, err
 	})
 	told.Numbers = map[uint64]uint32{}
 	for _, cp := range others {
-		t, err := cp.Numbers(ctx, b)
+		t, err := cp.Reconciler.Numbers(ctx, b)
 		if err != nil {
 			return told, err
 		}
@@ -198,7 +199,7 @@ func (p *peer) start() error {
 	}
 	cp, err := Open(ctx, p.cfg, id, Deps{Logger: slog.New(slog.NewTextHandler(p.cl.t.Output(), nil)).With("node", p.id), Addresses: p.cl,
 		Alive: p.cl.alive, Absent: p.cl.absent, TLS: p.cl.tls, Attributes: map[string]string{"zone": p.zone}, Probe: p.cl.probe, Level: p.cl.level,
-		Ask: func(ctx context.Context) (Told, error) { return p.cl.tell(ctx, p.id) }})
+		Ask: func(ctx context.Context) (reconciler.Told, error) { return p.cl.tell(ctx, p.id) }})
 	if err != nil {
 		return err
 	}
@@ -270,7 +271,7 @@ func (cl *cluster) settledGroups(count, voters, nonVoting int) {
 	last := ""
 	within(cl.t, 2*time.Minute, func() bool {
 		for _, p := range cl.running() {
-			groups := p.cp.Groups()
+			groups := p.cp.RaftGroups()
 			if len(groups) != count {
 				last = fmt.Sprintf("%s has %d groups", p.id, len(groups))
 				return false
@@ -365,7 +366,7 @@ func TestGrowth(t *testing.T) {
 	make3("five")
 
 	for i, p := range cl.nodes { // one after the other
-		if err := p.cp.HandOver(t.Context()); err != nil {
+		if err := p.cp.Reconciler.HandOver(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		p.kill()
@@ -465,9 +466,9 @@ func TestLeadershipIsSpread(t *testing.T) {
 	spread := func() bool {
 		leaders := map[storage.BrokerID]bool{}
 		for _, p := range cl.nodes {
-			for _, g := range p.cp.Groups() {
-				v, _ := p.cp.groups.view(g.Group)
-				if want, ok := preferredLeader(g.Group, v.members, st, cl.alive); !ok || g.Leader != want.Broker {
+			for _, g := range p.cp.RaftGroups() {
+				members, _ := p.cp.Reconciler.CachedMembers(g.Group)
+				if want, ok := reconciler.PreferredLeader(g.Group, members, st, cl.alive); !ok || g.Leader != want.Broker {
 					last = fmt.Sprintf("%s sees %+v, want leader %s", p.id, g, want.Broker)
 					return false
 				}
@@ -523,7 +524,7 @@ func TestReplacedByCommand(t *testing.T) {
 	cl.settled(3, 0)
 	topics["after"] = cl.nodes[0].create("after").UID
 	cl.agree(topics)
-	for _, g := range fourth.cp.Groups() {
+	for _, g := range fourth.cp.RaftGroups() {
 		if slices.Contains(g.Voters, dead.id) || !slices.Contains(g.Voters, fourth.id) {
 			t.Fatalf("%+v", g)
 		}
@@ -550,7 +551,7 @@ func TestReplacedAfterAbsence(t *testing.T) {
 	cl.start(fourth)
 	last := ""
 	within(t, 2*time.Minute, func() bool { // the fourth votes, and the lost one does not
-		return !slices.ContainsFunc(cl.nodes[0].cp.Groups(), func(g GroupStatus) bool {
+		return !slices.ContainsFunc(cl.nodes[0].cp.RaftGroups(), func(g RaftGroupStatus) bool {
 			last = fmt.Sprintf("%+v", g)
 			return slices.Contains(g.Voters, lost.id) || len(g.Voters) != 3
 		})
@@ -579,14 +580,14 @@ func TestReplacedWhileRunning(t *testing.T) {
 	}
 	cl.settled(3, 1)
 	i := slices.IndexFunc(cl.nodes, func(p *peer) bool {
-		return p.id != cl.nodes[0].id && slices.Contains(cl.nodes[0].cp.Groups()[0].Voters, p.id)
+		return p.id != cl.nodes[0].id && slices.Contains(cl.nodes[0].cp.RaftGroups()[0].Voters, p.id)
 	})
 	unseen := cl.nodes[i]
 	topics := map[string]storage.TopicUID{"before": unseen.create("before").UID}
 	cl.unseen(unseen, true)
 	last := ""
 	within(t, 2*time.Minute, func() bool {
-		return !slices.ContainsFunc(cl.nodes[0].cp.Groups(), func(g GroupStatus) bool {
+		return !slices.ContainsFunc(cl.nodes[0].cp.RaftGroups(), func(g RaftGroupStatus) bool {
 			last = fmt.Sprintf("%+v", g)
 			return slices.Contains(g.Voters, unseen.id) || len(g.Voters) != 3
 		})
@@ -659,13 +660,13 @@ func TestGroupWithoutQuorumKeepsOnlyItsTopicsAway(t *testing.T) {
 	const i = 2
 	cl.unseen(cl.nodes[i], true)
 	within(t, 2*time.Minute, func() bool {
-		return !slices.ContainsFunc(cl.nodes[0].cp.Groups(), func(g GroupStatus) bool { return slices.Contains(g.Voters, cl.nodes[i].id) || len(g.Voters) != 3 })
-	}, func() string { return fmt.Sprintf("%+v", cl.nodes[0].cp.Groups()) })
+		return !slices.ContainsFunc(cl.nodes[0].cp.RaftGroups(), func(g RaftGroupStatus) bool { return slices.Contains(g.Voters, cl.nodes[i].id) || len(g.Voters) != 3 })
+	}, func() string { return fmt.Sprintf("%+v", cl.nodes[0].cp.RaftGroups()) })
 	cl.unseen(cl.nodes[i], false)
 	cl.settledGroups(17, 3, 2)
 	a, b := cl.pair()
 	lost := map[uint32]bool{}
-	for _, g := range cl.nodes[0].cp.Groups() {
+	for _, g := range cl.nodes[0].cp.RaftGroups() {
 		if slices.Contains(g.Voters, a.id) && slices.Contains(g.Voters, b.id) {
 			lost[uint32(g.Vnode)] = true
 		}
@@ -707,8 +708,10 @@ func (cl *cluster) unseen(p *peer, on bool) {
 // pair are two brokers without which root has a quorum, and some other group has none.
 func (cl *cluster) pair() (a, b *peer) {
 	cl.t.Helper()
-	groups := cl.nodes[0].cp.Groups()
-	both := func(g GroupStatus) bool { return slices.Contains(g.Voters, a.id) && slices.Contains(g.Voters, b.id) }
+	groups := cl.nodes[0].cp.RaftGroups()
+	both := func(g RaftGroupStatus) bool {
+		return slices.Contains(g.Voters, a.id) && slices.Contains(g.Voters, b.id)
+	}
 	for i := range cl.nodes {
 		for j := range i {
 			if a, b = cl.nodes[i], cl.nodes[j]; !both(groups[0]) && slices.ContainsFunc(groups[1:], both) {
@@ -772,7 +775,7 @@ func TestMutualTLS(t *testing.T) {
 }
 
 // certificates are those of a new authority and of a broker on loopback.
-func certificates(t *testing.T) wire.Security {
+func certificates(t *testing.T) rafttransport.Security {
 	t.Helper()
 	dir := t.TempDir()
 	write := func(name, kind string, der []byte) string {
@@ -810,7 +813,7 @@ func TestPolicyAndLevel(t *testing.T) {
 	inv.Covers(t, "INV-M10", "INV-M12")
 	cl := three(t)
 	ctx, c := t.Context(), cl.nodes[2].cp
-	changed, done := c.StateChanged()
+	changed, done := c.roots.Wait()
 	defer done()
 	one, least := 1, 7
 	p, err := c.UpdatePolicy(ctx, PolicyUpdate{Settings: root.Settings{ReplicationFactor: &one}})
@@ -838,7 +841,7 @@ func TestPolicyAndLevel(t *testing.T) {
 	if err := g.Wait(); err != nil {
 		t.Fatal(err)
 	}
-	if brokers, err := c.Brokers(ctx); err != nil || len(brokers) != 3 {
+	if brokers, err := c.ReadBrokers(ctx); err != nil || len(brokers) != 3 {
 		t.Fatalf("%v, %v", brokers, err)
 	}
 	if v := c.CachedPolicy().Version; v != 5 {
@@ -909,12 +912,12 @@ func TestRemovedWhileRunning(t *testing.T) {
 	cl.remove(cl.nodes[1], out)
 	select {
 	case err := <-out.ran:
-		if !errors.Is(err, ErrRemoved) {
+		if !errors.Is(err, reconciler.ErrRemoved) {
 			t.Fatalf("Run: %v", err)
 		}
 		out.ran <- err
 	case <-time.After(30 * time.Second):
-		t.Fatalf("it runs on: %+v", out.cp.Groups())
+		t.Fatalf("it runs on: %+v", out.cp.RaftGroups())
 	}
 	out.kill()
 	cl.settled(3, 0)
@@ -939,7 +942,7 @@ func TestShrinkWhileRead(t *testing.T) {
 			for range 4 {
 				readers.Go(func() {
 					for ctx.Err() == nil {
-						_, _ = cp.read(ctx, r.shard) // for the load alone: no answer counts while members change
+						_, _ = cp.read(ctx, r.Shard) // for the load alone: no answer counts while members change
 					}
 				})
 			}

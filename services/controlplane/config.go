@@ -11,9 +11,10 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
+	"github.com/malachilog/malachi/services/controlplane/rafttransport"
+	"github.com/malachilog/malachi/services/controlplane/reconciler"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/voters"
-	"github.com/malachilog/malachi/services/controlplane/wire"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -159,7 +160,7 @@ type Deps struct {
 	// says that the broker runs, and its build can tell no more. ctx bounds it. Default: Alive is believed.
 	Probe func(ctx context.Context, b storage.BrokerID, group uint64, number uint32) (storage.Boot, error)
 	// Ask asks the other brokers of the cluster, all that this one ever knew, for its numbers: ControlPlane.Numbers there answers. Default: nobody is asked.
-	Ask func(ctx context.Context) (Told, error)
+	Ask func(ctx context.Context) (reconciler.Told, error)
 	// Absent is how long a broker has been away, 0 while it is there. It must not block. Default: none is ever away.
 	Absent func(storage.BrokerID) time.Duration
 	// ChooseVoters picks n of the candidates, those that vote already included, for a Raft group. It must be deterministic.
@@ -171,7 +172,7 @@ type Deps struct {
 	// Attributes of this broker, recorded at Register: "zone" -> "a".
 	Attributes map[string]string
 	// TLS secures the Raft port, each connection with the certificates of its time. Nil: plaintext.
-	TLS wire.Security
+	TLS rafttransport.Security
 	// Now is the clock that creation, deletion and seal times are read from. Default time.Now.
 	Now func() time.Time
 	// Rand is where uids and nonces come from. Default crypto/rand.

@@ -9,23 +9,20 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 )
 
-// published wakes everybody who waits for a topic or a group.
-func (c *ControlPlane) published() {
-	c.changes.PublishAll()
-	c.groupChanges.PublishAll()
-}
+// ConsumerGroups reads, changes and expires consumer groups.
+type ConsumerGroups struct{ core *Core }
 
 // ChangeGroup changes a consumer group and returns it with the effect; nil if there is none any more. A zero Time is filled here. Errors: those of the group
 // package, storage.ErrTopicNotFound, storage.ErrInvalid, storage.ErrTooLarge, *LevelError, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
-func (c *ControlPlane) ChangeGroup(ctx context.Context, change metadata.GroupChange) (*group.Group, error) {
+func (c ConsumerGroups) ChangeGroup(ctx context.Context, change metadata.GroupChange) (*group.Group, error) {
 	if change.Time == 0 {
-		change.Time = c.now()
+		change.Time = c.core.now()
 	}
-	r, err := c.owner(change.TopicName)
+	r, err := c.core.owner(change.TopicName)
 	if err != nil {
 		return nil, err
 	}
-	res, err := c.proposeVnode(ctx, r, &metadata.ChangeGroups{Changes: []metadata.GroupChange{change}}, storage.RangeID{})
+	res, err := c.core.proposeVnode(ctx, r, &metadata.ChangeGroups{Changes: []metadata.GroupChange{change}}, storage.RangeID{})
 	if err == nil {
 		err = commandError(res)
 	}
@@ -42,11 +39,11 @@ func (c *ControlPlane) ChangeGroup(ctx context.Context, change metadata.GroupCha
 }
 
 // ReadGroup reads a consumer group and its topic with a linearizable read. The group is nil if there is none. Errors as ReadTopic.
-func (c *ControlPlane) ReadGroup(ctx context.Context, topic, name string) (*metadata.Topic, *group.Group, error) {
-	if err := c.CheckContact(topic); err != nil {
+func (c ConsumerGroups) ReadGroup(ctx context.Context, topic, name string) (*metadata.Topic, *group.Group, error) {
+	if err := c.core.CheckContact(topic); err != nil {
 		return nil, nil, err // so that members move to another broker without a timeout
 	}
-	v, t, err := c.readTopic(ctx, topic)
+	v, t, err := c.core.readTopic(ctx, topic)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -54,8 +51,8 @@ func (c *ControlPlane) ReadGroup(ctx context.Context, topic, name string) (*meta
 }
 
 // CachedGroup finds a group in what this broker has applied, or nil.
-func (c *ControlPlane) CachedGroup(id metadata.GroupID) *group.Group {
-	for _, r := range c.routes.Load().vnodes {
+func (c ConsumerGroups) CachedGroup(id metadata.GroupID) *group.Group {
+	for _, r := range c.core.routes.Load().vnodes {
 		if g := r.view.Load().Group(id); g != nil {
 			return g
 		}
@@ -71,8 +68,8 @@ type NamedGroup struct {
 }
 
 // ReadGroups lists up to limit groups of a topic by name, those after a name that have a prefix, with a linearizable read. Errors as ReadTopic.
-func (c *ControlPlane) ReadGroups(ctx context.Context, topic, prefix, after string, limit int) (groups []NamedGroup, more bool, err error) {
-	v, t, err := c.readTopic(ctx, topic)
+func (c ConsumerGroups) ReadGroups(ctx context.Context, topic, prefix, after string, limit int) (groups []NamedGroup, more bool, err error) {
+	v, t, err := c.core.readTopic(ctx, topic)
 	if err != nil {
 		return nil, false, err
 	}
@@ -86,8 +83,8 @@ func (c *ControlPlane) ReadGroups(ctx context.Context, topic, prefix, after stri
 }
 
 // CachedGroups calls yield for each group of a vnode, as this broker has applied it, until it returns false.
-func (c *ControlPlane) CachedGroups(vnode uint32, yield func(NamedGroup) bool) {
-	r := c.routes.Load().vnode(vnode)
+func (c ConsumerGroups) CachedGroups(vnode uint32, yield func(NamedGroup) bool) {
+	r := c.core.routes.Load().vnode(vnode)
 	if r == nil {
 		return
 	}
@@ -99,6 +96,6 @@ func (c *ControlPlane) CachedGroups(vnode uint32, yield func(NamedGroup) bool) {
 }
 
 // GroupChanged returns a channel that has a token after each change of a group, until done is called.
-func (c *ControlPlane) GroupChanged(id metadata.GroupID) (changed <-chan struct{}, done func()) {
-	return c.groupChanges.Wait(id.Key())
+func (c ConsumerGroups) GroupChanged(id metadata.GroupID) (changed <-chan struct{}, done func()) {
+	return c.core.groupChanges.Wait(id.Key())
 }

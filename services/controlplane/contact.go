@@ -21,7 +21,7 @@ const (
 // monitorContact probes each vnode with linearizable reads until ctx ends.
 // Knowing a leader proves less: a non-voting replica never forgets its leader,
 // and neither does one whose disk hangs.
-func (c *ControlPlane) monitorContact(ctx context.Context) {
+func (c *Core) monitorContact(ctx context.Context) {
 	var probes sync.WaitGroup
 	defer probes.Wait()
 	probed := map[*vnodeReplica]bool{}
@@ -35,7 +35,7 @@ func (c *ControlPlane) monitorContact(ctx context.Context) {
 	}
 }
 
-func (c *ControlPlane) probeLeader(ctx context.Context, r *vnodeReplica) {
+func (c *Core) probeLeader(ctx context.Context, r *vnodeReplica) {
 	for wait := time.Duration(0); pause.For(ctx, wait) == nil; {
 		probe, cancel := context.WithTimeout(ctx, contactElections*max(c.cfg.ElectionTimeout, time.Second))
 		_, err := c.readVnode(probe, r) // clears r.stale
@@ -53,7 +53,7 @@ func (c *ControlPlane) probeLeader(ctx context.Context, r *vnodeReplica) {
 // CheckContact returns storage.ErrUnavailable if this broker has had no contact
 // with the metadata leader of a topic for several seconds. It does not block.
 // Nil bounds the age of the cache; it does not replace a linearizable read.
-func (c *ControlPlane) CheckContact(topic string) error {
+func (c *Core) CheckContact(topic string) error {
 	if r := c.routes.Load().find(topic); r != nil && r.stale.Load() {
 		return fmt.Errorf("this broker has lost contact with the leader of metadata shard %d; retry at another broker: %w",
 			r.vnode, storage.ErrUnavailable)

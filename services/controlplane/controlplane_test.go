@@ -179,7 +179,7 @@ func TestTopicsSurviveARestart(t *testing.T) {
 	if len(c.CachedDeleting(vnode)) != 0 {
 		t.Fatal("a forgotten topic is still deleting")
 	}
-	brokers, err := c.Brokers(ctx)
+	brokers, err := c.ReadBrokers(ctx)
 	if err != nil || len(brokers) != 1 || brokers[0].Boot != 2 || brokers[0].JournalGroup != 12 || brokers[0].Addresses["api"] == "" {
 		t.Fatalf("brokers %+v, %v", brokers, err)
 	}

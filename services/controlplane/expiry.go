@@ -10,9 +10,9 @@ import (
 
 // ExpireGroups applies group_max_idle once to the topics whose metadata this
 // broker leads. It stops at the first error; the caller retries periodically.
-func (c *ControlPlane) ExpireGroups(ctx context.Context) error {
-	for _, r := range c.routes.Load().vnodes {
-		if !c.Leader(r.vnode) {
+func (c ConsumerGroups) ExpireGroups(ctx context.Context) error {
+	for _, r := range c.core.routes.Load().vnodes {
+		if !c.core.Leader(r.vnode) {
 			continue
 		}
 		view := r.view.Load()
@@ -25,27 +25,27 @@ func (c *ControlPlane) ExpireGroups(ctx context.Context) error {
 	return nil
 }
 
-func (c *ControlPlane) expireTopicGroups(ctx context.Context, view *metadata.View, t *metadata.Topic) error {
-	cached, _ := c.root.state.Load().PolicyOf(t.Policy)
+func (c ConsumerGroups) expireTopicGroups(ctx context.Context, view *metadata.View, t *metadata.Topic) error {
+	cached, _ := c.core.root.state.Load().PolicyOf(t.Policy)
 	if !cached.GroupMaxIdle.On {
 		return nil
 	}
-	cmd := &metadata.ExpireGroups{TopicName: t.Name, Topic: t.UID, Policy: t.Policy, Time: c.now(),
+	cmd := &metadata.ExpireGroups{TopicName: t.Name, Topic: t.UID, Policy: t.Policy, Time: c.core.now(),
 		MaxIdle: storage.Time(cached.GroupMaxIdle.Value)}
 	marked, deleted := view.PreviewExpiry(cmd)
 	if marked+deleted == 0 {
 		return nil
 	}
-	st, err := c.readRoot(ctx) // a cached policy justifies no deletion
+	st, err := c.core.readRoot(ctx) // a cached policy justifies no deletion
 	if err != nil {
 		return err
 	}
 	if fresh, _ := st.PolicyOf(t.Policy); fresh.GroupMaxIdle != cached.GroupMaxIdle {
 		return nil
 	}
-	err = c.command(ctx, t.Name, cmd)
+	err = c.core.command(ctx, t.Name, cmd)
 	if err == nil && deleted > 0 {
-		c.log.InfoContext(ctx, "idle consumer groups expired", "topic", t.Name, "groups", deleted)
+		c.core.log.InfoContext(ctx, "idle consumer groups expired", "topic", t.Name, "groups", deleted)
 	}
 	return err
 }

@@ -13,7 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/services/controlplane/room"
+	"github.com/malachilog/malachi/services/controlplane/diskreserve"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -93,7 +93,7 @@ func TestFullDisk(t *testing.T) {
 	}
 	var err error
 	for i := 0; err == nil; i++ {
-		if i > 10*room.Bytes/(64<<10) {
+		if i > 10*diskreserve.Bytes/(64<<10) {
 			t.Fatal("the disk is never full: the fault did not happen")
 		}
 		err = write(i)

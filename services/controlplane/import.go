@@ -23,7 +23,7 @@ const (
 // begun), storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable, storage.ErrOutcomeUnknown, storage.ErrDiskFull.
 //
 // Its consumer groups come with it, so that nobody can join one before it stands where it stood. One that cannot come keeps no topic away: refused is told of it.
-func (c *ControlPlane) ImportTopic(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, groups []metadata.GroupChange, refused func(group string, why error)) (*metadata.Topic, error) {
+func (c Topics) ImportTopic(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, groups []metadata.GroupChange, refused func(group string, why error)) (*metadata.Topic, error) {
 	err := c.mayGrow()
 	if err == nil {
 		err = c.importAll(ctx, t, ranges)
@@ -41,14 +41,14 @@ func (c *ControlPlane) ImportTopic(ctx context.Context, t *metadata.Topic, range
 	return got, nil
 }
 
-func (c *ControlPlane) importAll(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range) error {
+func (c Topics) importAll(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range) error {
 	bare := make([]*metadata.Range, len(ranges))
 	for i, r := range ranges {
 		b := *r
 		b.Closed = nil
 		bare[i] = &b
 	}
-	if err := c.command(ctx, t.Name, &metadata.ImportTopic{Topic: t, Ranges: bare}); err != nil {
+	if err := c.core.command(ctx, t.Name, &metadata.ImportTopic{Topic: t, Ranges: bare}); err != nil {
 		return err
 	}
 	for _, r := range ranges {
@@ -62,7 +62,7 @@ func (c *ControlPlane) importAll(ctx context.Context, t *metadata.Topic, ranges 
 				n++
 			}
 			cmd := &metadata.ImportSegments{TopicName: t.Name, Topic: t.UID, Range: r.ID, Have: have, Segments: r.Closed[have : have+n]}
-			if err := c.command(ctx, t.Name, cmd); err != nil {
+			if err := c.core.command(ctx, t.Name, cmd); err != nil {
 				return fmt.Errorf("%d of %d segments of range %s: %w", have, len(r.Closed), r.ID, err)
 			}
 			have += n
@@ -72,18 +72,18 @@ func (c *ControlPlane) importAll(ctx context.Context, t *metadata.Topic, ranges 
 }
 
 // importGroups brings consumer groups into a topic that is being imported.
-func (c *ControlPlane) importGroups(ctx context.Context, name string, groups []metadata.GroupChange, refused func(string, error)) error {
+func (c Topics) importGroups(ctx context.Context, name string, groups []metadata.GroupChange, refused func(string, error)) error {
 	for len(groups) > 0 {
 		n, size := 0, 0
 		for n < len(groups) && (n == 0 || size < importBytes) {
 			size += segmentBytes + len(groups[n].Start)*positionBytes
 			n++
 		}
-		r, err := c.owner(name)
+		r, err := c.core.owner(name)
 		if err != nil {
 			return err
 		}
-		res, err := c.proposeVnode(ctx, r, &metadata.ChangeGroups{Changes: groups[:n]}, storage.RangeID{})
+		res, err := c.core.proposeVnode(ctx, r, &metadata.ChangeGroups{Changes: groups[:n]}, storage.RangeID{})
 		if err == nil {
 			err = commandError(res)
 		}

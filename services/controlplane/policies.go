@@ -9,14 +9,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ReadState is root's state by a linearizable read: what was answered before this call is seen. Errors: storage.ErrUnavailable.
-func (c *ControlPlane) ReadState(ctx context.Context) (*root.State, error) {
-	st, err := c.readRoot(ctx)
-	if err != nil {
-		return nil, fmt.Errorf("read the cluster's state: %w", err)
-	}
-	return st, nil
-}
+// Policies manages policies.
+type Policies struct{ core *Core }
 
 // PolicyUpdate is what UpdatePolicy changes; what is nil stays.
 type PolicyUpdate struct {
@@ -32,7 +26,7 @@ type PolicyUpdate struct {
 // UpdatePolicy creates or changes a policy and returns it as it is in effect. It is durable then. Errors: storage.ErrInvalid (with every fault),
 // storage.ErrPolicyNotFound, storage.ErrConflict (it exists already; ExpectVersion was not met; too few brokers), storage.ErrUnavailable,
 // storage.ErrOutcomeUnknown.
-func (c *ControlPlane) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.Policy, error) {
+func (c Policies) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.Policy, error) {
 	if u.Name == "" {
 		u.Name = root.DefaultPolicy
 	}
@@ -40,13 +34,13 @@ func (c *ControlPlane) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.P
 		return root.Policy{}, fmt.Errorf("update policy %.250q: nothing to change: %w", u.Name, storage.ErrInvalid)
 	}
 	cmd := &root.UpdatePolicy{Name: u.Name, Create: u.Create, Change: u.Settings, Unset: u.Unset, Nonce: u.Nonce}
-	if err := c.permit(ctx, root.LevelOf(cmd)); err != nil { // before the state is asked, which does not know what is above it
+	if err := c.core.permit(ctx, root.LevelOf(cmd)); err != nil { // before the state is asked, which does not know what is above it
 		return root.Policy{}, fmt.Errorf("policy %.250q: %w", u.Name, err)
 	}
 	err := c.changePolicies(ctx, u.Name, u.ExpectVersion, func(st *root.State) (_ root.Command, err error) {
 		cmd.ExpectVersion = st.PolicyVersion
 		if cmd.Nonce.IsZero() {
-			if cmd.Nonce, err = c.NewNonce(); err != nil {
+			if cmd.Nonce, err = c.core.NewNonce(); err != nil {
 				return nil, err
 			}
 		}
@@ -56,15 +50,15 @@ func (c *ControlPlane) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.P
 	if err != nil {
 		return root.Policy{}, fmt.Errorf("%s policy %.250q: %w", map[bool]string{true: "create", false: "update"}[u.Create], u.Name, err)
 	}
-	p, _ := c.CachedState().PolicyOf(u.Name) // the replica that answered is this one, so its state holds the effect
+	p, _ := c.core.CachedState().PolicyOf(u.Name) // the replica that answered is this one, so its state holds the effect
 	return p, nil
 }
 
 // PreviewPolicy reads the state as it is now and as an update would make it, and changes nothing. Errors as UpdatePolicy.
-func (c *ControlPlane) PreviewPolicy(ctx context.Context, u PolicyUpdate) (now, next *root.State, err error) {
+func (c Policies) PreviewPolicy(ctx context.Context, u PolicyUpdate) (now, next *root.State, err error) {
 	cmd := &root.UpdatePolicy{Name: u.Name, Create: u.Create, Nonce: metadata.Nonce{1}, Change: u.Settings, Unset: u.Unset}
-	if err = c.permit(ctx, root.LevelOf(cmd)); err == nil {
-		now, err = c.readRoot(ctx)
+	if err = c.core.permit(ctx, root.LevelOf(cmd)); err == nil {
+		now, err = c.core.readRoot(ctx)
 	}
 	if err == nil {
 		var res root.Result
@@ -81,12 +75,12 @@ func (c *ControlPlane) PreviewPolicy(ctx context.Context, u PolicyUpdate) (now, 
 // DeletePolicy deletes a policy. Topics that are bound to it keep the binding: nothing of them expires or moves from then on. Who they are, the
 // caller looks up before. Errors: storage.ErrPolicyNotFound, storage.ErrConflict (ExpectVersion was not met; it is "default"),
 // storage.ErrUnavailable, storage.ErrOutcomeUnknown.
-func (c *ControlPlane) DeletePolicy(ctx context.Context, name string, expect uint64) error {
+func (c Policies) DeletePolicy(ctx context.Context, name string, expect uint64) error {
 	cmd := &root.DeletePolicy{Name: name}
 	err := c.changePolicies(ctx, name, expect, func(st *root.State) (_ root.Command, err error) {
 		cmd.ExpectVersion = st.PolicyVersion
 		if cmd.Nonce.IsZero() {
-			cmd.Nonce, err = c.NewNonce()
+			cmd.Nonce, err = c.core.NewNonce()
 		}
 		return cmd, err
 	})
@@ -98,11 +92,11 @@ func (c *ControlPlane) DeletePolicy(ctx context.Context, name string, expect uin
 
 // changePolicies proposes a change of one policy, which must be at version expect unless that is 0. The command is always on condition of the
 // version of all policies that was read just before: a proposal that is applied late must not undo a newer change.
-func (c *ControlPlane) changePolicies(ctx context.Context, name string, expect uint64, command func(*root.State) (root.Command, error)) error {
-	ctx, cancel := c.host.Bounded(ctx)
+func (c Policies) changePolicies(ctx context.Context, name string, expect uint64, command func(*root.State) (root.Command, error)) error {
+	ctx, cancel := c.core.host.Bounded(ctx)
 	defer cancel()
 	for {
-		st, err := c.readRoot(ctx)
+		st, err := c.core.readRoot(ctx)
 		if err != nil {
 			return err
 		}
@@ -113,13 +107,22 @@ func (c *ControlPlane) changePolicies(ctx context.Context, name string, expect u
 		if err != nil {
 			return err
 		}
-		res, err := c.proposeRoot(ctx, cmd)
+		res, err := c.core.proposeRoot(ctx, cmd)
 		if err != nil {
 			return err
 		}
-		if res.Outcome == root.OutcomeConflict && ctx.Err() == nil && c.CachedState().PolicyVersion != st.PolicyVersion {
+		if res.Outcome == root.OutcomeConflict && ctx.Err() == nil && c.core.CachedState().PolicyVersion != st.PolicyVersion {
 			continue // some policy was changed in between
 		}
 		return rootError(res)
 	}
+}
+
+// CachedPolicy is the policy "default" as last applied here. Its Version is 0 before the cluster is known.
+func (c Policies) CachedPolicy() root.Policy { return c.core.root.state.Load().Policy }
+
+// CachedPolicyOf is how a topic is kept, by the policy that it is bound to. Not resolved: there is none of that name. Then p has the sizes of "default" for
+// open segments, and nothing in it expires or moves anything.
+func (c Policies) CachedPolicyOf(t *metadata.Topic) (p root.Policy, resolved bool) {
+	return c.core.root.state.Load().PolicyOf(t.Policy)
 }

@@ -7,19 +7,14 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/raft"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/storage"
 )
 
-// ReadTopic finds a topic by name with a linearizable read, which sees every command
-// that completed before the call. Errors: storage.ErrTopicNotFound,
-// storage.ErrStaleRoute, storage.ErrUnavailable.
-func (c *ControlPlane) ReadTopic(ctx context.Context, name string) (*metadata.Topic, error) {
-	_, t, err := c.readTopic(ctx, name)
-	return t, err
-}
-
 // readTopic also returns the view that it read, even if that lacks the topic.
-func (c *ControlPlane) readTopic(ctx context.Context, name string) (v *metadata.View, _ *metadata.Topic, err error) {
+func (c *Core) readTopic(ctx context.Context, name string) (v *metadata.View, _ *metadata.Topic, err error) {
 	r, err := c.owner(name)
 	if err == nil {
 		v, err = c.readVnode(ctx, r)
@@ -39,7 +34,7 @@ func (c *ControlPlane) readTopic(ctx context.Context, name string) (v *metadata.
 
 // ReadAll reads every vnode linearizably. It returns storage.ErrUnavailable
 // unless all of them respond and together own the whole ring.
-func (c *ControlPlane) ReadAll(ctx context.Context) (*metadata.Catalog, error) {
+func (c *Core) ReadAll(ctx context.Context) (*metadata.Catalog, error) {
 	vnodes := c.routes.Load().vnodes
 	views := make([]*metadata.View, len(vnodes))
 	g, ctx := errgroup.WithContext(ctx)
@@ -56,7 +51,7 @@ func (c *ControlPlane) ReadAll(ctx context.Context) (*metadata.Catalog, error) {
 }
 
 // ReadVnode reads one vnode linearizably. Errors: storage.ErrUnavailable.
-func (c *ControlPlane) ReadVnode(ctx context.Context, vnode uint32) (*metadata.View, error) {
+func (c *Core) ReadVnode(ctx context.Context, vnode uint32) (*metadata.View, error) {
 	r := c.routes.Load().vnode(vnode)
 	if r == nil || !r.started.Load() {
 		return nil, fmt.Errorf("vnode %d is not running here: %w", vnode, storage.ErrUnavailable)
@@ -68,20 +63,56 @@ func (c *ControlPlane) ReadVnode(ctx context.Context, vnode uint32) (*metadata.V
 	return v, nil
 }
 
-// MaxList bounds one ListTopics.
-const MaxList = 10_000
-
-// ListTopics returns, by name, up to limit (at most MaxList) active topics that
-// have a prefix and sort after a name; more says that others follow. Errors as
-// ReadAll: a list is complete or fails.
-func (c *ControlPlane) ListTopics(
-	ctx context.Context, prefix, after string, limit int,
-) (topics []*metadata.Topic, more bool, err error) {
-	all, err := c.ReadAll(ctx)
+// ReadState is root's state by a linearizable read: what was answered before this call is seen. Errors: storage.ErrUnavailable.
+func (c *Core) ReadState(ctx context.Context) (*root.State, error) {
+	st, err := c.readRoot(ctx)
 	if err != nil {
-		return nil, false, fmt.Errorf("list topics: %w", err)
+		return nil, fmt.Errorf("read the cluster's state: %w", err)
 	}
-	limit = min(limit, MaxList)
-	topics = all.List(prefix, after, limit+1)
-	return topics[:min(limit, len(topics))], len(topics) > limit, nil
+	return st, nil
+}
+
+// CachedState is root's state as last applied here: brokers, policy, ring, level. It is immutable and shared: do not write to it.
+func (c *Core) CachedState() *root.State { return c.root.state.Load() }
+
+// readRoot is a linearizable read of root.
+func (c *Core) readRoot(ctx context.Context) (*root.State, error) {
+	v, err := c.read(ctx, raft.RootShard)
+	if err != nil {
+		return nil, err
+	}
+	return v.(*root.State), nil
+}
+
+// readVnode is a linearizable read of a vnode.
+func (c *Core) readVnode(ctx context.Context, r *vnodeReplica) (*metadata.View, error) {
+	v, err := c.read(ctx, r.shard)
+	if err != nil {
+		return nil, err
+	}
+	r.stale.Store(false)
+	return v.(*metadata.View), nil
+}
+
+func (c *Core) read(ctx context.Context, shard uint64) (any, error) {
+	if err := c.failed(); err != nil {
+		return nil, err
+	}
+	v, err := c.host.Read(ctx, shard)
+	if err != nil {
+		if stopped := c.failed(); stopped != nil {
+			return nil, stopped
+		}
+		return nil, err
+	}
+	return v, nil
+}
+
+// Watch begins to collect changes of all topics of this broker's vnodes. The first Take says All. Close it when done.
+func (c *Core) Watch() *watch.Watcher { return c.changes.Watch() }
+
+// published wakes everybody who waits for a topic or a group.
+func (c *Core) published() {
+	c.changes.PublishAll()
+	c.groupChanges.PublishAll()
 }

@@ -10,35 +10,23 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/raft"
+	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 )
 
 // recovered runs a recovery on a stopped broker.
-func (p *peer) recovered(lost []storage.BrokerID, agree bool) (Recovery, error) {
+func (p *peer) recovered(lost []storage.BrokerID, agree bool) (recovery.Report, error) {
 	p.boot++
-	return Recover(p.cl.t.Context(), p.cfg, p.new, Deps{}, RecoverOrder{Lost: lost, Boot: p.boot, Decide: func(Recovery) bool { return agree },
+	return Recover(p.cl.t.Context(), p.cfg, p.new, Deps{}, recovery.Request{Lost: lost, Boot: p.boot, Decide: func(recovery.Report) bool { return agree },
 		Rebuild: markRebuilt})
 }
 
 // markRebuilt makes a change outside the log that every replica must receive.
-func markRebuilt(r Recovery) (Metadata, error) {
+func markRebuilt(r recovery.Report) (recovery.Metadata, error) {
 	st := *r.Metadata.Root
 	st.TieringVersion = 77
-	return Metadata{Root: &st}, nil
-}
-
-// TestRecoverWaitsForGroups: root's state is published before the groups that follow from it. A recovery that went on between the two would start none of them.
-func TestRecoverWaitsForGroups(t *testing.T) {
-	s := &survivor{c: newControlPlane(Config{}, Identity{}, Deps{})}
-	s.c.root.state.Store(&root.State{Cluster: storage.ClusterID{1}})
-	if !s.c.root.state.Load().Founded() || s.back() {
-		t.Error("it goes on without the groups")
-	}
-	s.c.routes.Store(&routing{vnodes: make([]*vnodeReplica, 1)})
-	if !s.back() {
-		t.Error("it does not go on with them")
-	}
+	return recovery.Metadata{Root: &st}, nil
 }
 
 // TestRecover: of three brokers two lose their disks. The third keeps every command that it held, goes on alone, and takes in others.
@@ -120,7 +108,7 @@ func TestRecoverFromAFollower(t *testing.T) {
 	cl.agree(topics)
 	var lost []storage.BrokerID
 	var left []*peer
-	voting := cl.nodes[0].cp.Groups()[0].Voters
+	voting := cl.nodes[0].cp.RaftGroups()[0].Voters
 	for _, p := range cl.nodes {
 		p.kill()
 		if slices.Contains(voting, p.id) {

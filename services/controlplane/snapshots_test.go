@@ -82,7 +82,7 @@ func TestRecoverAQuietFolder(t *testing.T) {
 	}
 	left := cl.nodes[0]
 	for _, p := range cl.nodes {
-		if p.cp.Groups()[1].Leader != p.id {
+		if p.cp.RaftGroups()[1].Leader != p.id {
 			left = p
 		}
 	}

@@ -9,8 +9,10 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group"
 )
+
+// Topics creates, changes, reads and deletes topics.
+type Topics struct{ core *Core }
 
 // NewTopic is what CreateTopic makes.
 type NewTopic struct {
@@ -44,7 +46,7 @@ type TopicDelete struct {
 // CreateTopic makes a topic and returns it. It is durable then. Errors: storage.ErrInvalid and storage.ErrTooLarge (with what is
 // allowed), storage.ErrTopicExists, storage.ErrTopicNotFound (this nonce's topic was deleted since), storage.ErrUnavailable,
 // storage.ErrOutcomeUnknown (ask again with the same nonce), storage.ErrDiskFull (the disk of this broker's Raft log).
-func (c *ControlPlane) CreateTopic(ctx context.Context, n NewTopic) (*metadata.Topic, error) {
+func (c Topics) CreateTopic(ctx context.Context, n NewTopic) (*metadata.Topic, error) {
 	t, err := c.createTopic(ctx, n)
 	if err != nil {
 		return nil, fmt.Errorf("create topic %.250q: %w", n.Name, err)
@@ -52,7 +54,7 @@ func (c *ControlPlane) CreateTopic(ctx context.Context, n NewTopic) (*metadata.T
 	return t, nil
 }
 
-func (c *ControlPlane) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, error) {
+func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, error) {
 	if n.InitialRanges == 0 {
 		n.InitialRanges = 1
 	}
@@ -63,15 +65,15 @@ func (c *ControlPlane) createTopic(ctx context.Context, n NewTopic) (*metadata.T
 		return nil, err
 	}
 	cmd := &metadata.CreateTopic{Nonce: n.Nonce, Name: n.Name, InitialRanges: n.InitialRanges, Labels: n.Labels,
-		DeletionProtection: n.DeletionProtection, Time: c.now()}
+		DeletionProtection: n.DeletionProtection, Time: c.core.now()}
 	var err error
 	if cmd.Policy, err = c.binding(ctx, n.Policy); err != nil {
 		return nil, err
 	}
-	if err := c.drawNonce(&cmd.Nonce); err != nil {
+	if err := c.core.drawNonce(&cmd.Nonce); err != nil {
 		return nil, err
 	}
-	if _, err := io.ReadFull(c.deps.Rand, cmd.UID[:]); err != nil {
+	if _, err := io.ReadFull(c.core.deps.Rand, cmd.UID[:]); err != nil {
 		return nil, fmt.Errorf("draw a uid: %w", err)
 	}
 	return c.claimName(ctx, n.Name, cmd.Nonce, cmd)
@@ -80,12 +82,12 @@ func (c *ControlPlane) createTopic(ctx context.Context, n NewTopic) (*metadata.T
 // claimName proposes a command that gives a name to a topic, after fencing the
 // deleted topics that had the name. A broker with stale metadata still resolves
 // the name to one of those, and would acknowledge writes there (INV-P11).
-func (c *ControlPlane) claimName(
+func (c Topics) claimName(
 	ctx context.Context, name string, nonce metadata.Nonce, cmd metadata.Command,
 ) (*metadata.Topic, error) {
-	ctx, cancel := c.host.Bounded(ctx)
+	ctx, cancel := c.core.host.Bounded(ctx)
 	defer cancel()
-	view, holder, err := c.readTopic(ctx, name)
+	view, holder, err := c.core.readTopic(ctx, name)
 	if err != nil && !errors.Is(err, storage.ErrTopicNotFound) {
 		return nil, err
 	}
@@ -96,9 +98,9 @@ func (c *ControlPlane) claimName(
 	fenced := map[storage.TopicUID]bool{}
 	fenceDeleted := func(view *metadata.View) (err error) {
 		view.Deleting(func(t *metadata.Topic) bool {
-			if t.Name == name && !fenced[t.UID] && c.deps.FenceTopic != nil {
+			if t.Name == name && !fenced[t.UID] && c.core.deps.FenceTopic != nil {
 				fenced[t.UID] = true
-				err = c.deps.FenceTopic(ctx, t)
+				err = c.core.deps.FenceTopic(ctx, t)
 			}
 			return err == nil
 		})
@@ -112,15 +114,15 @@ func (c *ControlPlane) claimName(
 		return nil, err
 	}
 	// Another topic may have been created and deleted while cmd was in flight.
-	if err := fenceDeleted(c.routes.Load().find(name).view.Load()); err != nil {
+	if err := fenceDeleted(c.core.routes.Load().find(name).view.Load()); err != nil {
 		return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
 	}
 	return t, nil
 }
 
 // mayGrow refuses what is new while the disk of the Raft log is full: what is left is for what others need, and for what makes room again.
-func (c *ControlPlane) mayGrow() error {
-	if c.host.Room.Short() {
+func (c Topics) mayGrow() error {
+	if c.core.host.Room.Short() {
 		return fmt.Errorf("the metadata has no room to grow: %w", storage.ErrDiskFull)
 	}
 	return nil
@@ -128,14 +130,14 @@ func (c *ControlPlane) mayGrow() error {
 
 // binding is what a topic that is bound to this policy records. The policy must exist: a name that was mistyped would keep the topic from being
 // written. It may still be deleted in between; then it does just that.
-func (c *ControlPlane) binding(ctx context.Context, policy string) (string, error) {
+func (c Topics) binding(ctx context.Context, policy string) (string, error) {
 	if policy == "" || policy == root.DefaultPolicy {
 		return "", nil
 	}
 	if err := metadata.ValidPolicyName(policy); err != nil {
 		return "", err
 	}
-	st, err := c.readRoot(ctx)
+	st, err := c.core.readRoot(ctx)
 	if err != nil {
 		return "", err
 	}
@@ -146,12 +148,12 @@ func (c *ControlPlane) binding(ctx context.Context, policy string) (string, erro
 }
 
 // changeTopic proposes a command on a topic and returns the topic with its effect.
-func (c *ControlPlane) changeTopic(ctx context.Context, name string, cmd metadata.Command) (*metadata.Topic, error) {
-	r, err := c.owner(name)
+func (c Topics) changeTopic(ctx context.Context, name string, cmd metadata.Command) (*metadata.Topic, error) {
+	r, err := c.core.owner(name)
 	if err != nil {
 		return nil, err
 	}
-	res, err := c.proposeVnode(ctx, r, cmd, storage.RangeID{})
+	res, err := c.core.proposeVnode(ctx, r, cmd, storage.RangeID{})
 	if err == nil {
 		err = commandError(res)
 	}
@@ -162,46 +164,9 @@ func (c *ControlPlane) changeTopic(ctx context.Context, name string, cmd metadat
 	return r.view.Load().ActiveTopic(res.UID)
 }
 
-func (c *ControlPlane) drawNonce(n *metadata.Nonce) (err error) {
-	if n.IsZero() {
-		*n, err = c.NewNonce()
-	}
-	return err
-}
-
-// commandError turns a refusal into the error of its kind.
-func commandError(res metadata.Result) error {
-	var kind error
-	switch res.Outcome {
-	case metadata.OutcomeOK:
-		return nil
-	case metadata.OutcomeNotFound:
-		kind = storage.ErrTopicNotFound
-	case metadata.OutcomeExists:
-		kind = storage.ErrTopicExists
-	case metadata.OutcomeStaleRoute:
-		kind = storage.ErrStaleRoute
-	case metadata.OutcomeInvalid, metadata.OutcomeTopicMismatch:
-		kind = storage.ErrInvalid
-	case metadata.OutcomeLimit:
-		kind = storage.ErrTooLarge
-	case metadata.OutcomeNoGroup:
-		return group.ErrNoGroup
-	case metadata.OutcomeNoMember:
-		return group.ErrNoMember
-	case metadata.OutcomeNotOwner:
-		kind = group.ErrNotOwner
-	case metadata.OutcomeHasMembers:
-		return group.ErrMembers
-	default:
-		kind = storage.ErrConflict
-	}
-	return fmt.Errorf("%s: %w", res.Detail, kind)
-}
-
 // UpdateTopic changes a topic and returns it. Errors: storage.ErrTopicNotFound, storage.ErrConflict (ExpectVersion was not met),
 // storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
-func (c *ControlPlane) UpdateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic, error) {
+func (c Topics) UpdateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic, error) {
 	t, err := c.updateTopic(ctx, u)
 	if err != nil {
 		return nil, fmt.Errorf("update topic %.250q: %w", u.Name, err)
@@ -209,7 +174,7 @@ func (c *ControlPlane) UpdateTopic(ctx context.Context, u TopicUpdate) (*metadat
 	return t, nil
 }
 
-func (c *ControlPlane) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic, error) {
+func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic, error) {
 	if u.Labels != nil {
 		if err := metadata.ValidLabels(*u.Labels); err != nil {
 			return nil, err
@@ -218,7 +183,7 @@ func (c *ControlPlane) updateTopic(ctx context.Context, u TopicUpdate) (*metadat
 	if u.Labels == nil && u.DeletionProtection == nil && u.Policy == nil {
 		return nil, fmt.Errorf("nothing to change: %w", storage.ErrInvalid)
 	}
-	ctx, cancel := c.host.Bounded(ctx)
+	ctx, cancel := c.core.host.Bounded(ctx)
 	defer cancel()
 	if u.Policy != nil {
 		name, err := c.binding(ctx, *u.Policy)
@@ -239,7 +204,7 @@ func (c *ControlPlane) updateTopic(ctx context.Context, u TopicUpdate) (*metadat
 		if cmd.ExpectVersion == 0 {
 			cmd.ExpectVersion = t.MetaVersion
 		}
-		if err := c.drawNonce(&cmd.Nonce); err != nil {
+		if err := c.core.drawNonce(&cmd.Nonce); err != nil {
 			return nil, err
 		}
 		t, err = c.changeTopic(ctx, u.Name, cmd)
@@ -252,11 +217,11 @@ func (c *ControlPlane) updateTopic(ctx context.Context, u TopicUpdate) (*metadat
 // DeleteTopic frees the name at once; the topic stays in Deleting until its copies are gone and ForgetTopic is called. Errors:
 // storage.ErrTopicNotFound, storage.ErrConflict (ExpectVersion was not met, or deletion_protection is set),
 // storage.ErrUnavailable, storage.ErrOutcomeUnknown.
-func (c *ControlPlane) DeleteTopic(ctx context.Context, d TopicDelete) error {
-	cmd := &metadata.DeleteTopic{Name: d.Name, UID: d.UID, Nonce: d.Nonce, ExpectVersion: d.ExpectVersion, Time: c.now()}
-	err := c.drawNonce(&cmd.Nonce)
+func (c Topics) DeleteTopic(ctx context.Context, d TopicDelete) error {
+	cmd := &metadata.DeleteTopic{Name: d.Name, UID: d.UID, Nonce: d.Nonce, ExpectVersion: d.ExpectVersion, Time: c.core.now()}
+	err := c.core.drawNonce(&cmd.Nonce)
 	if err == nil {
-		err = c.command(ctx, d.Name, cmd)
+		err = c.core.command(ctx, d.Name, cmd)
 	}
 	if err != nil {
 		return fmt.Errorf("delete topic %.250q: %w", d.Name, err)
@@ -266,69 +231,16 @@ func (c *ControlPlane) DeleteTopic(ctx context.Context, d TopicDelete) error {
 
 // ForgetTopic drops a deleting topic whose copies are all gone; a tombstone stays. Errors: storage.ErrTopicNotFound,
 // storage.ErrConflict (it is not deleting), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
-func (c *ControlPlane) ForgetTopic(ctx context.Context, name string, uid storage.TopicUID) error {
-	if err := c.command(ctx, name, &metadata.ForgetTopic{Name: name, UID: uid}); err != nil {
+func (c Topics) ForgetTopic(ctx context.Context, name string, uid storage.TopicUID) error {
+	if err := c.core.command(ctx, name, &metadata.ForgetTopic{Name: name, UID: uid}); err != nil {
 		return fmt.Errorf("forget topic %.250q (%s): %w", name, uid, err)
 	}
 	return nil
 }
 
-func (c *ControlPlane) command(ctx context.Context, name string, cmd metadata.Command) error {
-	r, err := c.owner(name)
-	if err != nil {
-		return err
-	}
-	res, err := c.proposeVnode(ctx, r, cmd, storage.RangeID{})
-	if err != nil {
-		return err
-	}
-	return commandError(res)
-}
-
-// OpenSegment records an open segment and returns it as recorded. The caller fills Nonce (NewNonce) and keeps it on retries; a zero
-// Time is filled here. Errors: storage.ErrConflict (the tail is another one, or a segment is open; re-read the topic),
-// storage.ErrTopicNotFound, storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
-func (c *ControlPlane) OpenSegment(ctx context.Context, cmd metadata.OpenSegment) (*metadata.Segment, error) {
-	if cmd.Time == 0 {
-		cmd.Time = c.now()
-	}
-	res, err := c.segmentCommand(ctx, cmd.TopicName, &cmd, cmd.Range)
-	if err != nil {
-		return nil, fmt.Errorf("open segment %s: %w", storage.SegmentID{Range: cmd.Range, Seq: cmd.Seq}, err)
-	}
-	return res.Segment, nil
-}
-
-// Sealed is what SealSegment found recorded.
-type Sealed struct {
-	Segment *metadata.Segment // with its end; nil only where an error other than storage.ErrConflict came back
-	Next    *metadata.Segment // the segment opened by the same command; nil if none was asked for or it could not be opened
-	Already bool              // an earlier copy of this very command had recorded it
-}
-
-// SealSegment records the end of a segment for ever. Only a pass may call it. The caller fills Nonce and keeps it on retries; zero
-// Times are filled here. With storage.ErrConflict the Segment is what someone else recorded, and that is the end. Other errors as
-// OpenSegment.
-func (c *ControlPlane) SealSegment(ctx context.Context, cmd metadata.SealSegment) (Sealed, error) {
-	if cmd.Time == 0 {
-		cmd.Time = c.now()
-	}
-	if cmd.Next != nil && cmd.Next.Time == 0 {
-		next := *cmd.Next
-		next.Time = cmd.Time
-		cmd.Next = &next
-	}
-	res, err := c.segmentCommand(ctx, cmd.TopicName, &cmd, cmd.Segment.Range)
-	s := Sealed{Segment: res.Segment, Next: res.Next, Already: res.Already}
-	if err != nil {
-		return s, fmt.Errorf("seal segment %s: %w", cmd.Segment, err)
-	}
-	return s, nil
-}
-
 // ReplaceRanges ends ranges and puts others in their place, and returns the topic with these. Errors: storage.ErrConflict (a range has ended already, or has another
 // open segment: re-read the topic), storage.ErrInvalid, *LevelError, others as OpenSegment.
-func (c *ControlPlane) ReplaceRanges(ctx context.Context, cmd metadata.ReplaceRanges) (*metadata.Topic, error) {
+func (c Topics) ReplaceRanges(ctx context.Context, cmd metadata.ReplaceRanges) (*metadata.Topic, error) {
 	t, err := c.changeTopic(ctx, cmd.TopicName, &cmd)
 	if err != nil {
 		return nil, fmt.Errorf("replace ranges of topic %s: %w", cmd.TopicName, err)
@@ -336,38 +248,28 @@ func (c *ControlPlane) ReplaceRanges(ctx context.Context, cmd metadata.ReplaceRa
 	return t, nil
 }
 
-// UpdateReplicas makes one step of a change of who holds copies of a sealed segment, and returns the segment as recorded. With
-// storage.ErrConflict (the replicas have changed, or the step does not fit: re-read) the segment is what is recorded. Other errors
-// as OpenSegment.
-func (c *ControlPlane) UpdateReplicas(ctx context.Context, cmd metadata.UpdateReplicas) (*metadata.Segment, error) {
-	res, err := c.segmentCommand(ctx, cmd.TopicName, &cmd, cmd.Segment.Range)
-	if err != nil {
-		return res.Segment, fmt.Errorf("update replicas of segment %s: %w", cmd.Segment, err)
-	}
-	return res.Segment, nil
+// ReadTopic finds a topic by name with a linearizable read, which sees every command
+// that completed before the call. Errors: storage.ErrTopicNotFound,
+// storage.ErrStaleRoute, storage.ErrUnavailable.
+func (c Topics) ReadTopic(ctx context.Context, name string) (*metadata.Topic, error) {
+	_, t, err := c.core.readTopic(ctx, name)
+	return t, err
 }
 
-// ResolveSegment records that a sealed segment has lost everything from an offset on, by an operator's order. The caller fills Nonce
-// and keeps it on retries; a zero Time is filled here. Errors as UpdateReplicas.
-func (c *ControlPlane) ResolveSegment(ctx context.Context, cmd metadata.ResolveSegment) (*metadata.Segment, error) {
-	if cmd.Time == 0 {
-		cmd.Time = c.now()
-	}
-	res, err := c.segmentCommand(ctx, cmd.TopicName, &cmd, cmd.Segment.Range)
-	if err != nil {
-		return res.Segment, fmt.Errorf("resolve segment %s: %w", cmd.Segment, err)
-	}
-	return res.Segment, nil
-}
+// MaxList bounds one ListTopics.
+const MaxList = 10_000
 
-func (c *ControlPlane) segmentCommand(ctx context.Context, name string, cmd metadata.Command, rng storage.RangeID) (metadata.Result, error) {
-	r, err := c.owner(name)
+// ListTopics returns, by name, up to limit (at most MaxList) active topics that
+// have a prefix and sort after a name; more says that others follow. Errors as
+// ReadAll: a list is complete or fails.
+func (c Topics) ListTopics(
+	ctx context.Context, prefix, after string, limit int,
+) (topics []*metadata.Topic, more bool, err error) {
+	all, err := c.core.ReadAll(ctx)
 	if err != nil {
-		return metadata.Result{}, err
+		return nil, false, fmt.Errorf("list topics: %w", err)
 	}
-	res, err := c.proposeVnode(ctx, r, cmd, rng)
-	if err != nil {
-		return metadata.Result{}, err
-	}
-	return res, commandError(res)
+	limit = min(limit, MaxList)
+	topics = all.List(prefix, after, limit+1)
+	return topics[:min(limit, len(topics))], len(topics) > limit, nil
 }

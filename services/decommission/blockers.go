@@ -3,7 +3,6 @@ package decommission
 import (
 	"slices"
 
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/placement"
@@ -41,7 +40,7 @@ func (s *Service) findBlockers(b root.Broker) (out blockers) {
 		out.offlineHolders = s.findOfflineHolders(b.ID, brokers)
 	}
 	out.raftWaits = map[string]int{}
-	for _, g := range s.deps.ControlPlane.Groups() {
+	for _, g := range s.deps.ControlPlane.RaftGroups() {
 		if slices.Contains(g.Voters, b.ID) {
 			out.raftGroups++
 			out.raftWaits[g.Waits]++
@@ -107,7 +106,7 @@ func countUnplaceable(id storage.BrokerID, topics []*metadata.Topic, brokers []p
 // countReplicas counts open segments with a replica on a broker, and closed ones with a copy there.
 func countReplicas(id storage.BrokerID, topics []*metadata.Topic) (open, closed int) {
 	for _, t := range topics {
-		o, c := controlplane.Held(t, id)
+		o, c := t.CountReplicasOn(id)
 		open, closed = open+o, closed+c
 	}
 	return open, closed

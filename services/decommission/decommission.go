@@ -31,7 +31,7 @@ type ControlPlane interface {
 	Vnodes() []uint32
 	CachedTopics(vnode uint32) []*metadata.Topic
 	CachedPolicyOf(*metadata.Topic) (p root.Policy, resolved bool)
-	Groups() []controlplane.GroupStatus
+	RaftGroups() []controlplane.RaftGroupStatus
 	ReadAll(context.Context) (*metadata.Catalog, error)
 	RemoveBroker(context.Context, storage.BrokerID) error
 }

@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/services/tier/topics"
@@ -107,7 +107,7 @@ func (w *world) runHistory(rng *rand.Rand) (states []*metadata.View, flushed []*
 }
 
 // recoverFrom merges the bucket into an old state, which then becomes the world's.
-func (w *world) recoverFrom(old controlplane.Metadata, on restore.Survivor, bucketErr error) *restore.Merged {
+func (w *world) recoverFrom(old recovery.Metadata, on restore.Survivor, bucketErr error) *restore.Merged {
 	open := func(context.Context, string) (objectstore.Bucket, error) { return w.store, bucketErr }
 	on.Timeline = cmp.Or(on.Timeline, 0x77)
 	on.Self, on.Nonce, on.Now = brokerA, metadata.Nonce{0x77}, storage.Time(time.Now().UnixNano())
@@ -171,7 +171,7 @@ func (w *world) simulateRecovery(rng *rand.Rand, unreachable bool) {
 	first := w.CachedState()
 	states, flushed := w.runHistory(rng)
 	lost, survivor := w.view(), states[rng.IntN(len(states))]
-	old := controlplane.Metadata{Root: []*root.State{first, w.CachedState()}[rng.IntN(2)], Vnodes: map[uint32]*metadata.View{0: survivor}}
+	old := recovery.Metadata{Root: []*root.State{first, w.CachedState()}[rng.IntN(2)], Vnodes: map[uint32]*metadata.View{0: survivor}}
 	disk := w.diskAt(survivor)
 	var bucketErr error
 	if unreachable {
@@ -232,7 +232,7 @@ func TestRecoveredRangeEndsWithItsOpenSegment(t *testing.T) {
 		Replicas: []storage.BrokerID{brokerB}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("header"),
 	}
 	seg := w.must(&open).Segment
-	old := controlplane.Metadata{Root: w.CachedState(), Vnodes: map[uint32]*metadata.View{0: w.view()}}
+	old := recovery.Metadata{Root: w.CachedState(), Vnodes: map[uint32]*metadata.View{0: w.view()}}
 	w.recoverFrom(old, restore.Survivor{Others: open.Replicas, Disk: survivorDisk{}}, nil)
 	open.Seq, open.Base, open.Nonce = 1, 5, w.nonce()
 	w.must(&metadata.SealSegment{

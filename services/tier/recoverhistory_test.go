@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -89,7 +89,7 @@ func (w *world) loseAndRecover(rng *rand.Rand, timeline storage.Timeline) {
 	}
 	w.killAll()
 	lost, survivor := w.view(), states[rng.IntN(len(states))]
-	old := controlplane.Metadata{Root: w.CachedState(), Vnodes: map[uint32]*metadata.View{0: survivor}}
+	old := recovery.Metadata{Root: w.CachedState(), Vnodes: map[uint32]*metadata.View{0: survivor}}
 	merged := w.recoverFrom(old, restore.Survivor{Disk: w.diskAt(survivor), Timeline: timeline}, nil)
 	if len(merged.Skipped) > 0 {
 		w.t.Fatalf("skipped: %v", merged.Skipped)
@@ -128,7 +128,7 @@ func TestReclaimAfterPartialRecovery(t *testing.T) {
 				}
 				w.flushTopics()
 				w.killAll()
-				old := controlplane.Metadata{Root: w.CachedState(), Vnodes: map[uint32]*metadata.View{0: survivor}}
+				old := recovery.Metadata{Root: w.CachedState(), Vnodes: map[uint32]*metadata.View{0: survivor}}
 				w.recoverFrom(old, restore.Survivor{Disk: w.diskAt(survivor)}, storage.ErrUnavailable)
 				w.startAll()
 				for range 10 {

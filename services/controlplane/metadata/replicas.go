@@ -160,3 +160,18 @@ func (s *state) replaceClosed(t *Topic, r *Range, seg *Segment) Result {
 	s.put(t)
 	return Result{Outcome: OutcomeOK, UID: t.UID, MetaVersion: t.MetaVersion, Segment: seg}
 }
+
+// CountReplicasOn counts the open segments of a topic with a replica on a broker, and the closed ones with a copy there.
+func (t *Topic) CountReplicasOn(b storage.BrokerID) (open, closed int) {
+	for _, rng := range t.Ranges() {
+		if rng.Open != nil && slices.Contains(rng.Open.Replicas, b) {
+			open++
+		}
+		for _, seg := range rng.Closed {
+			if seg.HasData() && slices.Contains(seg.Replicas, b) {
+				closed++
+			}
+		}
+	}
+	return open, closed
+}

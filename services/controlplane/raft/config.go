@@ -4,7 +4,7 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/malachilog/malachi/services/controlplane/wire"
+	"github.com/malachilog/malachi/services/controlplane/rafttransport"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -47,7 +47,7 @@ type Deps struct {
 	Logger    *slog.Logger
 	Addresses Addresses
 	// TLS secures the connections. Nil: plaintext.
-	TLS wire.Security
+	TLS rafttransport.Security
 	// Level is the highest that this process understands.
 	Level storage.Level
 }

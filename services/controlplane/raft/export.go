@@ -6,8 +6,8 @@ import (
 	"github.com/lni/dragonboat/v4"
 	"github.com/lni/dragonboat/v4/tools"
 
+	"github.com/malachilog/malachi/services/controlplane/rafttransport"
 	"github.com/malachilog/malachi/services/controlplane/voters"
-	"github.com/malachilog/malachi/services/controlplane/wire"
 )
 
 // Export writes the state of a group to a folder, from which importGroup reads it.
@@ -30,7 +30,7 @@ func (h *Host) Changed(shard uint64) (index uint64, known bool) {
 func (h *Host) ImportGroup(shard uint64, from string) (Numbered, error) {
 	replica := voters.Replica{Broker: h.id.Broker, Number: h.Numbers.Number(shard) + 1}
 	library := h.library
-	library.Expert.TransportFactory = &wire.Port{}
+	library.Expert.TransportFactory = &rafttransport.Port{}
 	err := tools.ImportSnapshot(library, from, map[uint64]string{replica.ID(): h.Address}, replica.ID())
 	return Numbered{Number: replica.Number}, err
 }

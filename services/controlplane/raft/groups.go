@@ -15,3 +15,11 @@ func GroupName(shard uint64) string {
 	}
 	return strconv.FormatUint(shard-VnodeShard, 10)
 }
+
+// LocalReplica describes this broker's replica of one Raft group.
+type LocalReplica struct {
+	Shard   uint64
+	Vnode   int    // -1 for the root group
+	Leader  uint64 // replica id, or 0 if unknown
+	Applied uint64 // index of the last applied entry
+}

@@ -15,9 +15,9 @@ import (
 	"github.com/lni/dragonboat/v4/config"
 	sm "github.com/lni/dragonboat/v4/statemachine"
 
-	"github.com/malachilog/malachi/services/controlplane/room"
+	"github.com/malachilog/malachi/services/controlplane/diskreserve"
+	"github.com/malachilog/malachi/services/controlplane/rafttransport"
 	"github.com/malachilog/malachi/services/controlplane/voters"
-	"github.com/malachilog/malachi/services/controlplane/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/vfs"
 )
@@ -43,7 +43,7 @@ type Host struct {
 	nh      *dragonboat.NodeHost
 	library config.NodeHostConfig // what it was opened with
 	folder  *vfs.OS
-	Room    *room.Room
+	Room    *diskreserve.Room
 	lock    io.Closer
 }
 
@@ -82,7 +82,7 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 			_ = folder.Close()
 		}
 	}()
-	space, err := room.Open(cfg.Dir, folder, deps.Logger)
+	space, err := diskreserve.Open(cfg.Dir, folder, deps.Logger)
 	if err != nil {
 		return nil, fmt.Errorf("open the raft folder: %w", err)
 	}
@@ -126,7 +126,7 @@ func (h *Host) listen(ctx context.Context, deps Deps, ev Events) error {
 	if wanted == "" {
 		wanted, at = "127.0.0.1", "127.0.0.1"+at
 	}
-	port, err := wire.Listen(ctx, at, deps.TLS, deps.Logger)
+	port, err := rafttransport.Listen(ctx, at, deps.TLS, deps.Logger)
 	if errors.Is(err, syscall.EADDRINUSE) {
 		return fmt.Errorf("raft address %s is in use: %w", at, err)
 	}
@@ -169,7 +169,7 @@ func hostError(err error, dir string) error {
 	return fmt.Errorf("open the raft folder %s: %w: %w", dir, storage.ErrFolderRefused, err)
 }
 
-func (h *Host) nodeHostConfig(port *wire.Port, deps Deps, ev Events) config.NodeHostConfig {
+func (h *Host) nodeHostConfig(port *rafttransport.Port, deps Deps, ev Events) config.NodeHostConfig {
 	tick, _ := Ticks(h.cfg.ElectionTimeout)
 	return config.NodeHostConfig{
 		// Messages of another cluster are dropped, and a folder of another cluster is refused.

@@ -1,6 +1,10 @@
 package watch
 
-import "sync"
+import (
+	"sync"
+
+	"github.com/malachilog/malachi/internal/tasks"
+)
 
 // Signal wakes whoever waits for something to change. The zero Signal is ready for use.
 type Signal struct {
@@ -29,6 +33,6 @@ func (s *Signal) Fire() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for ch := range s.waiters {
-		poke(ch)
+		tasks.Notify(ch)
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -40,7 +41,7 @@ type Hub struct {
 // Watch begins to collect changes. The first Take says All. Close it when done.
 func (h *Hub) Watch() *Watcher {
 	w := &Watcher{of: h, ch: make(chan struct{}, 1), all: true}
-	poke(w.ch)
+	tasks.Notify(w.ch)
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.loops == nil {
@@ -86,7 +87,7 @@ func (w *Watcher) add(uids []storage.TopicUID, all bool) {
 			w.topics[u] = struct{}{}
 		}
 	}
-	poke(w.ch)
+	tasks.Notify(w.ch)
 }
 
 // Publish wakes whoever waits for these topics. The view that holds the changes must have been stored.
@@ -101,7 +102,7 @@ func (h *Hub) Publish(uids []storage.TopicUID) {
 	}
 	for _, u := range uids {
 		for ch := range h.waiters[u] {
-			poke(ch)
+			tasks.Notify(ch)
 		}
 	}
 }
@@ -115,16 +116,8 @@ func (h *Hub) PublishAll() {
 	}
 	for _, chans := range h.waiters {
 		for ch := range chans {
-			poke(ch)
+			tasks.Notify(ch)
 		}
-	}
-}
-
-// poke leaves a token unless there is one.
-func poke(ch chan struct{}) {
-	select {
-	case ch <- struct{}{}:
-	default:
 	}
 }
 

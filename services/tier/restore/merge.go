@@ -8,8 +8,8 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/manifests"
 	"github.com/malachilog/malachi/storage"
@@ -51,7 +51,7 @@ type Addition struct {
 
 // Merged is recovered metadata, with a report for the operator.
 type Merged struct {
-	Metadata controlplane.Metadata
+	Metadata recovery.Metadata
 	// Buckets are the URLs of the buckets that were read.
 	Buckets []string
 	Added   []Addition // by topic name

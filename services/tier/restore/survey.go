@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/tier/claim"
 	"github.com/malachilog/malachi/services/tier/manifests"
 	"github.com/malachilog/malachi/storage"
@@ -18,7 +18,7 @@ import (
 
 // Survey is what a cluster's buckets hold, as read for a cluster recovery.
 type Survey struct {
-	survivor controlplane.Metadata
+	survivor recovery.Metadata
 	buckets  []surveyedBucket
 	cluster  *manifest.Cluster // the newest; nil if there is none
 	topics   map[storage.TopicUID]*backup
@@ -44,7 +44,7 @@ type OpenFunc func(ctx context.Context, url string) (objectstore.Bucket, error)
 // SurveyBuckets reads the broker's own bucket (empty: none), those that the
 // survivor knows, and those that policies in them name. It writes nothing.
 // Merge reports the buckets that could not be read.
-func SurveyBuckets(ctx context.Context, survivor controlplane.Metadata, own string, open OpenFunc) *Survey {
+func SurveyBuckets(ctx context.Context, survivor recovery.Metadata, own string, open OpenFunc) *Survey {
 	s := &Survey{survivor: survivor, topics: map[storage.TopicUID]*backup{}}
 	add := func(url string) {
 		url = survivor.Root.Place(url).URL

@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/server"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/services/broker"
-	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
@@ -134,7 +134,7 @@ func tellRecovery(out io.Writer, r broker.Recovery) {
 	}
 	terminal.Say(out, "its metadata ends with term %d, entry %d. What others were answered later is not here: if more brokers are left, run --plan on each of them, and recover on the one\n"+
 		"with the highest term, then entry", r.Term, r.Entry)
-	hurt := func(list []controlplane.Affected, what string) {
+	hurt := func(list []recovery.Affected, what string) {
 		if len(list) == 0 {
 			return
 		}

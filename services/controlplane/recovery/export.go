@@ -1,4 +1,4 @@
-package controlplane
+package recovery
 
 import (
 	"context"
@@ -19,28 +19,28 @@ import (
 // that may not stand.
 
 func (s *survivor) exported(group string) string {
-	return filepath.Join(s.c.cfg.Dir, "exported", group)
+	return filepath.Join(s.cfg.Dir, "exported", group)
 }
 
 // followed reports whether no voter of a group is left, and this broker is to recover it.
 func (s *survivor) followed(shard uint64) (bool, error) {
 	votes, left, err := s.votes(shard)
-	return left == 0 && s.heir(votes) == s.c.id.Broker, err
+	return left == 0 && s.heir(votes) == s.cfg.ID.Broker, err
 }
 
 // exportGroups exports the groups that are to be, and returns their names.
 func (s *survivor) exportGroups(ctx context.Context, toBe func(shard uint64) (bool, error)) (names []string, err error) {
-	for _, r := range s.c.replicas() {
-		if is, err := toBe(r.shard); err != nil {
+	for _, r := range s.node.Replicas() {
+		if is, err := toBe(r.Shard); err != nil {
 			return nil, err
 		} else if !is {
 			continue
 		}
-		name := raft.GroupName(r.shard)
+		name := raft.GroupName(r.Shard)
 		if err := os.MkdirAll(s.exported(name), 0o750); err != nil {
 			return nil, fmt.Errorf("export group %s: %w", name, err)
 		}
-		if err := s.export(ctx, r.shard, s.exported(name)); err != nil {
+		if err := s.export(ctx, r.Shard, s.exported(name)); err != nil {
 			return nil, fmt.Errorf("export group %s: %w", name, err)
 		}
 		names = append(names, name)
@@ -52,7 +52,7 @@ func (s *survivor) exportGroups(ctx context.Context, toBe func(shard uint64) (bo
 func (s *survivor) export(ctx context.Context, shard uint64, to string) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	log, err := s.c.host.Committed(shard)
+	log, err := s.node.Host().Committed(shard)
 	if err != nil {
 		return err
 	}
@@ -61,26 +61,26 @@ func (s *survivor) export(ctx context.Context, shard uint64, to string) error {
 			return fmt.Errorf("its log is not applied: %w: %w", storage.ErrUnavailable, ctx.Err())
 		}
 	}
-	return s.c.host.Export(ctx, shard, to)
+	return s.node.Host().Export(ctx, shard, to)
 }
 
 func (s *survivor) applied(shard uint64, log raft.Committed) bool {
-	i := slices.IndexFunc(s.c.replicas(), func(r replica) bool { return r.shard == shard })
-	change, known := s.c.host.Changed(shard)
-	return known && i >= 0 && change >= log.Version && s.c.replicas()[i].applied >= log.Command
+	i := slices.IndexFunc(s.node.Replicas(), func(r raft.LocalReplica) bool { return r.Shard == shard })
+	change, known := s.node.Host().Changed(shard)
+	return known && i >= 0 && change >= log.Version && s.node.Replicas()[i].Applied >= log.Command
 }
 
 // importGroups makes this broker the only member of exported groups. Its host is closed.
 func (s *survivor) importGroups(names []string) error {
-	h := s.c.host
+	h := s.node.Host()
 	next := map[uint64]raft.Numbered{}
-	for _, r := range s.c.replicas() {
-		name := raft.GroupName(r.shard)
+	for _, r := range s.node.Replicas() {
+		name := raft.GroupName(r.Shard)
 		found, err := filepath.Glob(filepath.Join(s.exported(name), "*"))
 		if err != nil || len(found) != 1 {
 			continue // it was not exported
 		}
-		if next[r.shard], err = h.ImportGroup(r.shard, found[0]); err != nil {
+		if next[r.Shard], err = h.ImportGroup(r.Shard, found[0]); err != nil {
 			return fmt.Errorf("import group %s: %w", name, err)
 		}
 	}
@@ -90,5 +90,5 @@ func (s *survivor) importGroups(names []string) error {
 	if err := h.Numbers.Put(next); err != nil {
 		return err
 	}
-	return os.RemoveAll(filepath.Join(s.c.cfg.Dir, "exported"))
+	return os.RemoveAll(filepath.Join(s.cfg.Dir, "exported"))
 }

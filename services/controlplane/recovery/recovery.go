@@ -1,4 +1,7 @@
-package controlplane
+// Package recovery restores the quorum of the metadata Raft groups after a majority of their voters is permanently lost.
+//
+// It runs offline, on a copy of one surviving broker's Raft directory. In-process stand-ins for the other voters let that broker win an election and remove them. The copy replaces the directory atomically, so after a crash the metadata is either unchanged or fully recovered. No goroutine outlives Run.
+package recovery
 
 import (
 	"context"
@@ -19,68 +22,65 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Recovery is what is left of a cluster whose metadata groups have lost their quorum, as one broker that was left holds it.
-type Recovery struct {
-	Cluster storage.ClusterID
-	Broker  storage.BrokerID
-	// GivenUp are the brokers whose disks are lost; Left are the others, this one included.
-	GivenUp, Left []root.Broker
-	// Term and Entry are where this broker's log of root ends. Of two brokers that are left, the one with the higher term, then entry, knows more.
-	Term, Entry uint64
-	// Recovered counts the groups of which this broker is the only voter afterwards. Quorum are those that the brokers that are left can run without this,
-	// Elsewhere those in which only others have votes. Of Followed no voter was left: they go on from what this broker had applied as a follower, and a command
-	// that was answered last may be missing. Groups are named as in the cluster's status.
-	Recovered                   int
-	Quorum, Elsewhere, Followed []string
-	// Topics counts those that this broker knows.
-	Topics int
-	// Short are segments that took records and have too few replicas left to tell where they end; Lost are closed ones of which nobody is left that holds a
-	// copy, nor an object.
-	Short, Lost []Affected
-	// Backup is where the folder lies as it was before.
-	Backup string
-	// Metadata is this broker's state before RecoverOrder.Rebuild.
-	Metadata Metadata
+// Config identifies the surviving broker and its Raft directory.
+type Config struct {
+	raft.Config
+	ID raft.Identity
 }
 
-// Metadata is the state of root, and of the vnodes that a broker recovers.
-type Metadata struct {
-	Root   *root.State
-	Vnodes map[uint32]*metadata.View
+// Deps are the collaborators of Run.
+type Deps struct {
+	raft.Deps
+	// Open opens a control plane core without starting any replica.
+	Open func(context.Context, raft.Config, raft.Deps) (Node, error)
 }
 
-// Affected is a segment that a loss of disks has hurt.
-type Affected struct {
-	Topic   string
-	Segment storage.SegmentID
+// Node is a control plane core on the copied directory.
+type Node interface {
+	Host() *raft.Host
+	// Start starts the existing local replica of a group.
+	Start(shard uint64) error
+	Replicas() []raft.LocalReplica
+	// Vnodes is empty until the root group has replayed its log.
+	Vnodes() []uint32
+	CachedState() *root.State
+	CachedVnode(uint32) *metadata.View
+	ReadState(context.Context) (*root.State, error)
+	ReadVnode(context.Context, uint32) (*metadata.View, error)
+	NewNonce() (metadata.Nonce, error)
+	// Apply proposes a command to the root group, and returns a rejection as an error.
+	Apply(context.Context, root.Command) error
+	RaiseLevel(context.Context, storage.Level) error
+	// OverrideSnapshots makes later snapshots contain the non-nil parts of m instead of the applied state.
+	OverrideSnapshots(m Metadata)
+	Close() error
 }
 
-// RecoverOrder is what an operator has said.
-type RecoverOrder struct {
+// Request is what an operator has said.
+type Request struct {
 	// Lost are the brokers whose disks are lost; nil: all others.
 	Lost []storage.BrokerID
 	// Boot has been raised and synced on this broker's disk, as for a start.
 	Boot storage.Boot
 	// Decide is asked with what the recovery has come to. Without its consent nothing is changed.
-	Decide func(Recovery) bool
+	Decide func(Report) bool
 	// Rebuild is called after consent, and returns the state from which the
 	// recovered groups restart. Root is ignored unless it is recovered here.
-	Rebuild func(Recovery) (Metadata, error)
+	Rebuild func(Report) (Metadata, error)
 }
 
-// Recover makes a stopped broker the only voter of its metadata groups that have lost their quorum for good, because the disks of others are
+// Run makes a stopped broker the only voter of its metadata groups that have lost their quorum for good, because the disks of others are
 // lost. It keeps the whole Raft log, so nothing that this broker ever held is missing afterwards.
 //
 // It works on a copy of the folder, which takes the folder's place in one step once all is done and agreed to. Errors: storage.ErrFolderRefused (in use, not a member's, or nothing there to recover), storage.ErrConflict (with what stands against it),
 // storage.ErrUnavailable, and of the disk.
-func Recover(ctx context.Context, cfg Config, id Identity, deps Deps, order RecoverOrder) (out Recovery, err error) {
+func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report, err error) {
 	lock, err := raft.LockFolder(cfg.Dir)
 	if err != nil {
 		return out, fmt.Errorf("recover: %w", err)
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }()
-	deps = deps.withDefaults()
-	if fresh, err := raft.InspectFolder(cfg.Dir, id.host(), deps.Level); err != nil || fresh {
+	if fresh, err := raft.InspectFolder(cfg.Dir, cfg.ID, deps.Level); err != nil || fresh {
 		return out, fmt.Errorf("recover: %s holds no metadata of this broker: %w", cfg.Dir, errors.Join(err, storage.ErrFolderRefused))
 	}
 	dir, err := filepath.Abs(cfg.Dir)
@@ -92,9 +92,9 @@ func Recover(ctx context.Context, cfg Config, id Identity, deps Deps, order Reco
 		return out, fmt.Errorf("recover: %w", err)
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(copied)) }()
-	cfg.Dir, cfg.RaftAddress, cfg.RaftAdvertise, cfg.ElectionTimeout = copied, "127.0.0.1:0", "", recoverElection
+	cfg.Dir, cfg.Address, cfg.Advertise, cfg.ElectionTimeout = copied, "127.0.0.1:0", "", recoverElection
 	cfg.SnapshotEntries = math.MaxInt32 // it would be recorded where the copy lies
-	out, err = recoverCopy(ctx, cfg, id, deps, order)
+	out, err = recoverCopy(ctx, cfg, deps, order)
 	if errors.Is(err, errDeclined) {
 		return out, nil
 	}
@@ -114,10 +114,11 @@ const recoverElection = 300 * time.Millisecond
 
 // survivor is a broker's part in the metadata, among stand-ins for those that are lost.
 type survivor struct {
-	c       *ControlPlane
+	node    Node
+	cfg     Config
 	lost    func(storage.BrokerID) bool
 	doubles *raft.Doubles
-	out     Recovery
+	out     Report
 	boot    storage.Boot
 	root    bool     // root's group is recovered here
 	alone   []uint64 // groups that are recovered here
@@ -125,17 +126,17 @@ type survivor struct {
 }
 
 // openSurvivor opens the copy and starts what is in it.
-func openSurvivor(ctx context.Context, cfg Config, id Identity, deps Deps, order RecoverOrder) (s *survivor, err error) {
+func openSurvivor(ctx context.Context, cfg Config, deps Deps, order Request) (s *survivor, err error) {
 	book := &raft.LocalBook{}
 	deps.Addresses, deps.TLS = book, nil
-	c := newControlPlane(cfg, id, deps)
-	if c.host, err = raft.Open(ctx, c.cfg.host(), id.host(), c.deps.host(), c.events()); err != nil {
+	node, err := deps.Open(ctx, cfg.Config, deps.Deps)
+	if err != nil {
 		return nil, err
 	}
-	book.Set(id.Broker, c.host.Address)
-	s = &survivor{c: c, boot: order.Boot, doubles: raft.NewDoubles(cfg.host(), id.Cluster, deps.host(), book)}
+	book.Set(cfg.ID.Broker, node.Host().Address)
+	s = &survivor{node: node, cfg: cfg, boot: order.Boot, doubles: raft.NewDoubles(cfg.Config, cfg.ID.Cluster, deps.Deps, book)}
 	s.lost = func(b storage.BrokerID) bool {
-		return b != id.Broker && (order.Lost == nil || slices.Contains(order.Lost, b))
+		return b != cfg.ID.Broker && (order.Lost == nil || slices.Contains(order.Lost, b))
 	}
 	if err := s.startAll(ctx); err != nil {
 		return nil, errors.Join(err, s.close())
@@ -144,7 +145,7 @@ func openSurvivor(ctx context.Context, cfg Config, id Identity, deps Deps, order
 }
 
 func (s *survivor) close() error {
-	err := errors.Join(s.doubles.Close(), s.c.Close())
+	err := errors.Join(s.doubles.Close(), s.node.Close())
 	for _, made := range slices.Backward(s.made) {
 		err = errors.Join(err, os.Remove(made))
 	}
@@ -171,19 +172,19 @@ func (s *survivor) lead(snapshot string) error {
 	if err := os.MkdirAll(filepath.Dir(was), 0o750); err != nil {
 		return fmt.Errorf("the folder was moved here from %s, where it must be found for the recovery: %w", was, err)
 	}
-	return os.Symlink(filepath.Join(s.c.cfg.Dir, s.c.host.Hostname), was)
+	return os.Symlink(filepath.Join(s.cfg.Dir, s.node.Host().Hostname), was)
 }
 
-func recoverCopy(ctx context.Context, cfg Config, id Identity, deps Deps, order RecoverOrder) (out Recovery, err error) {
-	if slices.Contains(order.Lost, id.Broker) {
-		return out, fmt.Errorf("broker %s is this one: name those whose disks are lost: %w", id.Broker, storage.ErrInvalid)
+func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out Report, err error) {
+	if slices.Contains(order.Lost, cfg.ID.Broker) {
+		return out, fmt.Errorf("broker %s is this one: name those whose disks are lost: %w", cfg.ID.Broker, storage.ErrInvalid)
 	}
-	s, err := openSurvivor(ctx, cfg, id, deps, order)
+	s, err := openSurvivor(ctx, cfg, deps, order)
 	if err != nil {
 		return out, err
 	}
 	defer func() { err = errors.Join(err, s.close()) }()
-	if out.Term, out.Entry, err = s.c.host.LogEnd(raft.RootShard); err != nil {
+	if out.Term, out.Entry, err = s.node.Host().LogEnd(raft.RootShard); err != nil {
 		return out, err
 	}
 	if order.Lost != nil {
@@ -198,7 +199,7 @@ func recoverCopy(ctx context.Context, cfg Config, id Identity, deps Deps, order 
 		if err := s.importGroups(out.Followed); err != nil {
 			return out, err
 		}
-		again, err := openSurvivor(ctx, cfg, id, deps, order)
+		again, err := openSurvivor(ctx, cfg, deps, order)
 		if err != nil {
 			return out, err
 		}
@@ -232,7 +233,7 @@ func recoverCopy(ctx context.Context, cfg Config, id Identity, deps Deps, order 
 
 // rebuildState asks for consent and sets the state that is exported. Every later
 // replica starts from that snapshot, so no log entry describes the change.
-func (s *survivor) rebuildState(order RecoverOrder) error {
+func (s *survivor) rebuildState(order Request) error {
 	if !order.Decide(s.out) {
 		return errDeclined
 	}
@@ -240,42 +241,37 @@ func (s *survivor) rebuildState(order RecoverOrder) error {
 	if err != nil {
 		return err
 	}
-	if s.root {
-		s.c.root.rebuilt.Store(next.Root)
+	if !s.root {
+		next.Root = nil
 	}
-	for _, r := range s.c.routes.Load().vnodes {
-		r.rebuilt.Store(next.Vnodes[r.vnode])
-	}
+	s.node.OverrideSnapshots(next)
 	return nil
 }
 
 // startAll starts this broker's replicas of all groups that it knows of.
 func (s *survivor) startAll(ctx context.Context) error {
-	c := s.c
-	if err := c.host.Start(raft.RootShard, false, false, c.root.create); err != nil {
+	if err := s.node.Start(raft.RootShard); err != nil {
 		return fmt.Errorf("start root: %w", err)
 	}
-	c.root.started.Store(true)
-	ctx, cancel := c.host.Bounded(ctx)
+	ctx, cancel := s.node.Host().Bounded(ctx)
 	defer cancel()
 	for !s.back() { // what this broker has applied comes back by itself
 		if !raft.Pause(ctx, storage.ErrUnavailable) {
 			return fmt.Errorf("root's log does not come back: %w", storage.ErrUnavailable)
 		}
 	}
-	for _, r := range c.routes.Load().vnodes {
-		if err := c.host.Start(r.shard, false, false, r.create); err != nil {
-			return fmt.Errorf("start vnode %d: %w", r.vnode, err)
+	for _, vnode := range s.node.Vnodes() {
+		if err := s.node.Start(raft.VnodeShard + uint64(vnode)); err != nil {
+			return fmt.Errorf("start vnode %d: %w", vnode, err)
 		}
-		r.started.Store(true)
 	}
-	for _, r := range c.replicas() { // what stands in needs the last snapshot, from the folder that this is a copy of or from here
-		if _, err := os.Stat(c.host.SnapshotAt(r.shard)); err == nil {
+	for _, r := range s.node.Replicas() { // what stands in needs the last snapshot, from the folder that this is a copy of or from here
+		if _, err := os.Stat(s.node.Host().SnapshotAt(r.Shard)); err == nil {
 			continue
 		}
-		err := c.host.KeepSnapshot(ctx, r.shard)
+		err := s.node.Host().KeepSnapshot(ctx, r.Shard)
 		if errors.Is(err, storage.ErrConflict) {
-			err = s.lead(c.host.SnapshotAt(r.shard))
+			err = s.lead(s.node.Host().SnapshotAt(r.Shard))
 		}
 		if err != nil {
 			return err
@@ -285,11 +281,11 @@ func (s *survivor) startAll(ctx context.Context) error {
 }
 
 // back reports whether root's state is there again, with the groups that follow from it: they are published a moment later.
-func (s *survivor) back() bool { return len(s.c.routes.Load().vnodes) > 0 }
+func (s *survivor) back() bool { return len(s.node.Vnodes()) > 0 }
 
 // votes are the voters of a group, and how many of them are left.
 func (s *survivor) votes(shard uint64) (all []voters.Replica, left int, err error) {
-	log, err := s.c.host.Committed(shard)
+	log, err := s.node.Host().Committed(shard)
 	if err != nil {
 		return nil, 0, fmt.Errorf("group %s: %w", raft.GroupName(shard), err)
 	}
@@ -309,21 +305,21 @@ func (s *survivor) heir(votes []voters.Replica) storage.BrokerID {
 			return v.Broker
 		}
 	}
-	for _, b := range s.c.root.state.Load().Brokers {
+	for _, b := range s.node.CachedState().Brokers {
 		if !s.lost(b.ID) {
 			return b.ID
 		}
 	}
-	return s.c.id.Broker
+	return s.cfg.ID.Broker
 }
 
 // recoverGroups gives every group without a quorum this broker as its only voter.
 func (s *survivor) recoverGroups(ctx context.Context) error {
 	var g errgroup.Group
 	g.SetLimit(4)
-	for _, r := range s.c.replicas() {
-		name := raft.GroupName(r.shard)
-		votes, left, err := s.votes(r.shard)
+	for _, r := range s.node.Replicas() {
+		name := raft.GroupName(r.Shard)
+		votes, left, err := s.votes(r.Shard)
 		if err != nil {
 			return err
 		}
@@ -332,23 +328,23 @@ func (s *survivor) recoverGroups(ctx context.Context) error {
 		case left > len(votes)/2:
 			s.out.Quorum = append(s.out.Quorum, name)
 			continue
-		case left == 0 || s.heir(votes) != s.c.id.Broker:
+		case left == 0 || s.heir(votes) != s.cfg.ID.Broker:
 			s.out.Elsewhere = append(s.out.Elsewhere, name)
 			continue
 		}
 		s.out.Recovered++
-		s.alone = append(s.alone, r.shard)
-		s.root = s.root || r.shard == raft.RootShard
+		s.alone = append(s.alone, r.Shard)
+		s.root = s.root || r.Shard == raft.RootShard
 		for _, v := range votes {
-			if v.Broker == s.c.id.Broker {
+			if v.Broker == s.cfg.ID.Broker {
 				continue
 			}
-			if err := s.doubles.Start(ctx, r.shard, v); err != nil {
+			if err := s.doubles.Start(ctx, r.Shard, v); err != nil {
 				return fmt.Errorf("group %s: %w", name, err)
 			}
 		}
 		g.Go(func() error {
-			if err := s.takeOver(ctx, r.shard); err != nil {
+			if err := s.takeOver(ctx, r.Shard); err != nil {
 				return fmt.Errorf("group %s: %w", name, err)
 			}
 			return nil
@@ -369,17 +365,18 @@ func (s *survivor) takeOver(ctx context.Context, shard uint64) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	for {
-		ms, err := s.c.host.Membership(ctx, shard)
+		ms, err := s.node.Host().Membership(ctx, shard)
 		if err == nil {
-			i := slices.IndexFunc(ms.Voters, func(r voters.Replica) bool { return r.Broker != s.c.id.Broker })
+			i := slices.IndexFunc(ms.Voters, func(r voters.Replica) bool { return r.Broker != s.cfg.ID.Broker })
 			if i < 0 {
 				return nil
 			}
-			self, _ := ms.Find(s.c.id.Broker)
-			if leader, known := s.c.host.Leader(shard); known && !s.c.own(leader) {
-				err = s.c.host.ChangeMembers(ctx, shard, 0, voters.Change{Kind: voters.Transfer, Replica: self})
+			self, _ := ms.Find(s.cfg.ID.Broker)
+			leader, known := s.node.Host().Leader(shard)
+			if _, own := voters.Of(s.cfg.ID.Broker, leader); known && !own {
+				err = s.node.Host().ChangeMembers(ctx, shard, 0, voters.Change{Kind: voters.Transfer, Replica: self})
 			} else {
-				err = s.c.host.ChangeMembers(ctx, shard, ms.Version, voters.Change{Kind: voters.Remove, Replica: ms.Voters[i]})
+				err = s.node.Host().ChangeMembers(ctx, shard, ms.Version, voters.Change{Kind: voters.Remove, Replica: ms.Voters[i]})
 			}
 		}
 		if !raft.Pause(ctx, err) {
@@ -390,11 +387,10 @@ func (s *survivor) takeOver(ctx context.Context, shard uint64) error {
 
 // giveUp records in root that the lost brokers never come back, so that their folders are refused from then on.
 func (s *survivor) giveUp(ctx context.Context) error {
-	c := s.c
 	if !s.root {
 		return nil
 	}
-	st, err := c.readRoot(ctx)
+	st, err := s.node.ReadState(ctx)
 	if err != nil {
 		return fmt.Errorf("group %s: %w", raft.GroupName(raft.RootShard), err)
 	}
@@ -413,11 +409,7 @@ func (s *survivor) giveUp(ctx context.Context) error {
 			return err
 		}
 	}
-	res, err := c.proposeRoot(ctx, give)
-	if err != nil {
-		return err
-	}
-	return rootError(res)
+	return s.node.Apply(ctx, give)
 }
 
 // raise raises the level of a cluster in which the lost brokers stand against it: they are on record with an older build that they will never run again.
@@ -426,71 +418,23 @@ func (s *survivor) raise(ctx context.Context, st *root.State, to storage.Level) 
 		if b.AdvertisedLevel >= to {
 			continue
 		}
-		if !s.lost(b.ID) && b.ID != s.c.id.Broker {
+		if !s.lost(b.ID) && b.ID != s.cfg.ID.Broker {
 			return fmt.Errorf("the cluster is at level %d, and broker %s, which is left, has not run a version that has level %d: start it with this one first: %w", st.Level, b.ID,
 				to, storage.ErrConflict)
 		}
-		nonce, err := s.c.NewNonce()
+		nonce, err := s.node.NewNonce()
 		if err != nil {
 			return err
 		}
 		boot := b.Boot + 1
-		if b.ID == s.c.id.Broker {
+		if b.ID == s.cfg.ID.Broker {
 			boot = s.boot // so that its next start is accepted
 		}
-		res, err := s.c.proposeRoot(ctx, &root.RegisterBroker{ID: b.ID, Boot: boot, JournalGroup: b.JournalGroup, Nonce: nonce, Addresses: b.Addresses, Attributes: b.Attributes,
+		err = s.node.Apply(ctx, &root.RegisterBroker{ID: b.ID, Boot: boot, JournalGroup: b.JournalGroup, Nonce: nonce, Addresses: b.Addresses, Attributes: b.Attributes,
 			AdvertisedLevel: to, Time: b.RegisterTime})
-		if err == nil {
-			err = rootError(res)
-		}
 		if err != nil {
 			return fmt.Errorf("raise the level: %w", err)
 		}
 	}
-	return s.c.RaiseLevel(ctx, to)
-}
-
-// report finds out what the loss has hurt.
-func (s *survivor) report(ctx context.Context) error {
-	c := s.c
-	st := c.root.state.Load()
-	s.out.Cluster, s.out.Broker = st.Cluster, c.id.Broker
-	s.out.Left = slices.DeleteFunc(slices.Clone(st.Brokers), func(b root.Broker) bool { return s.lost(b.ID) })
-	s.out.Metadata = Metadata{Root: st, Vnodes: map[uint32]*metadata.View{}}
-	for _, r := range c.routes.Load().vnodes {
-		view := r.view.Load()
-		if slices.Contains(s.alone, r.shard) {
-			var err error
-			if view, err = c.readVnode(ctx, r); err != nil {
-				return fmt.Errorf("group %s: %w", raft.GroupName(r.shard), err)
-			}
-			s.out.Metadata.Vnodes[r.vnode] = view
-		}
-		for t := range view.Topics {
-			s.out.Topics++
-			s.hurt(t)
-		}
-	}
-	return nil
-}
-
-func (s *survivor) hurt(t *metadata.Topic) {
-	left := func(seg *metadata.Segment) (n int) {
-		for _, b := range seg.Replicas {
-			if !s.lost(b) {
-				n++
-			}
-		}
-		return n
-	}
-	for _, rng := range t.Ranges() {
-		if seg := rng.Open; seg != nil && left(seg) < seg.N()-int(seg.Quorum)+1 {
-			s.out.Short = append(s.out.Short, Affected{t.Name, seg.ID})
-		}
-		for _, seg := range rng.Closed {
-			if seg.HasData() && len(seg.Replicas) > 0 && seg.Object == nil && left(seg) == 0 {
-				s.out.Lost = append(s.out.Lost, Affected{t.Name, seg.ID})
-			}
-		}
-	}
+	return s.node.RaiseLevel(ctx, to)
 }

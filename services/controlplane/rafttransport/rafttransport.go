@@ -1,4 +1,4 @@
-// Package wire carries the messages and snapshots of Raft groups between brokers. It speaks the protocol of the Raft library's own transport, so brokers of
+// Package rafttransport carries the messages and snapshots of Raft groups between brokers. It speaks the protocol of the Raft library's own transport, so brokers of
 // older builds are peers like others. Unlike that one it takes what is wrong with a connection, or with the taking of one, as no reason to end: out
 // of descriptors, it waits and tries again. Its certificates are those of the moment.
 //
@@ -7,7 +7,7 @@
 // says 00 00 and waits for the same as an answer.
 //
 // A Port is opened once and served by the library, which calls Start and Close; every goroutine has ended when Close returns.
-package wire
+package rafttransport
 
 import (
 	"context"
@@ -27,6 +27,7 @@ import (
 	"github.com/lni/dragonboat/v4/raftio"
 	pb "github.com/lni/dragonboat/v4/raftpb"
 
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/vfs"
 )
@@ -214,17 +215,17 @@ func (t *carrier) Close() error {
 
 // accept takes connections until the listener is closed. Whatever else goes wrong passes: descriptors come back, and so do a network's addresses.
 func (t *carrier) accept(l net.Listener) {
-	const shortest, longest = 5 * time.Millisecond, time.Second
-	for wait := shortest; ; {
+	backoff := pause.Backoff{First: 5 * time.Millisecond, Most: time.Second}
+	for wait := backoff.First; ; {
 		c, err := l.Accept()
 		switch {
 		case err == nil:
-			wait = shortest
+			wait = backoff.First
 			t.wg.Go(func() { t.serve(c) })
 			continue
 		case errors.Is(err, net.ErrClosed) || t.ctx.Err() != nil:
 			return
-		case wait == shortest:
+		case wait == backoff.First:
 			t.port.log.Warn("no connection of another broker can be taken for now; trying again", "port", "raft", "error", err)
 		}
 		select {
@@ -232,7 +233,7 @@ func (t *carrier) accept(l net.Listener) {
 		case <-t.ctx.Done():
 			return
 		}
-		wait = min(2*wait, longest)
+		wait = backoff.After(wait)
 	}
 }
 

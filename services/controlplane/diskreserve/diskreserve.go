@@ -1,4 +1,4 @@
-// Package room keeps the Raft log writable on a full disk, and where descriptors run out. The Raft library ends the process when its storage fails, and a disk
+// Package diskreserve keeps the Raft log writable on a full disk, and where descriptors run out. The Raft library ends the process when its storage fails, and a disk
 // that others have filled to the last byte would take the reads with it.
 //
 // A spare file holds space in the library's folder. Where a write finds none, the file gives up a piece and the write goes on. Once all of it is gone the
@@ -6,7 +6,7 @@
 // failed otherwise, and a sync, are never tried again.
 //
 // A Room is safe for concurrent use. It starts no goroutine but in Run. After a crash the spare file is there, whole or in part, or not, and holds nothing.
-package room
+package diskreserve
 
 import (
 	"context"

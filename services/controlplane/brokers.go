@@ -1,0 +1,207 @@
+package controlplane
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/raft"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/voters"
+	"github.com/malachilog/malachi/storage"
+)
+
+// Brokers manages the list of brokers and the feature level.
+type Brokers struct{ core *Core }
+
+// leaderless is for how many election timeouts root must have had no leader before it is taken to have no quorum.
+const leaderless = 3
+
+// AdmitRequest is a broker that asks to join, as it describes itself.
+type AdmitRequest struct {
+	Broker     storage.BrokerID
+	Nonce      metadata.Nonce    // zero: drawn here
+	Addresses  map[string]string // "raft" is required
+	Attributes map[string]string
+	Level      storage.Level
+	// Boot, if it is above 0, has the start registered in the same go, as ControlPlane.Register there would do later: a broker that was there before opens its
+	// Raft log only then. JournalGroup and Start are those of Register and of its Identity.
+	Boot         storage.Boot
+	JournalGroup uint64
+	Start        metadata.Nonce
+}
+
+// Admission is what a broker needs to open its control plane as a member.
+type Admission struct {
+	Cluster storage.ClusterID
+	Level   storage.Level
+	// Generation goes into Identity.Generation on every start that could ask.
+	Generation uint32
+	// RaftAddresses are those of the other brokers, as they registered: a first address book.
+	RaftAddresses map[storage.BrokerID]string
+}
+
+// Admit lets a broker into the cluster and adds its replica of root's group. A broker asks before its first start, and, because it
+// may have been retired meanwhile, before each later one if anybody answers. Asking again changes nothing. It may be called on any
+// member. Errors: storage.ErrFolderRefused (the broker was removed, or its disk was cloned or rolled back), storage.ErrConflict (it does not understand the
+// cluster's level), storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable (at once if root has had no leader for a while), storage.ErrOutcomeUnknown.
+func (c Brokers) Admit(ctx context.Context, req AdmitRequest) (Admission, error) {
+	a, err := c.admit(ctx, req)
+	if err != nil {
+		return Admission{}, fmt.Errorf("admit broker %s: %w", req.Broker, err)
+	}
+	return a, nil
+}
+
+func (c Brokers) admit(ctx context.Context, req AdmitRequest) (Admission, error) {
+	if req.Addresses["raft"] == "" {
+		return Admission{}, fmt.Errorf("it names no raft address: %w", storage.ErrInvalid)
+	}
+	if c.core.root.leader.Load() == 0 && time.Since(time.Unix(0, c.core.root.since.Load())) > leaderless*c.core.cfg.ElectionTimeout {
+		return Admission{}, fmt.Errorf("the metadata's voters have no quorum: %w", storage.ErrUnavailable)
+	}
+	if err := c.core.drawNonce(&req.Nonce); err != nil {
+		return Admission{}, err
+	}
+	if l := c.core.root.state.Load().Level; req.Boot > 0 && req.Level < l {
+		return Admission{}, fmt.Errorf("the cluster is at level %d, the broker understands %d: %w", l, req.Level, storage.ErrNewerFormat)
+	}
+	commands := []root.Command{&root.AdmitBroker{ID: req.Broker, Nonce: req.Nonce, Addresses: req.Addresses,
+		Attributes: req.Attributes, AdvertisedLevel: req.Level, Time: c.core.now()}}
+	if req.Boot > 0 {
+		commands = append(commands, &root.RegisterBroker{ID: req.Broker, Boot: req.Boot, JournalGroup: req.JournalGroup, Nonce: req.Start,
+			Addresses: req.Addresses, Attributes: req.Attributes, AdvertisedLevel: req.Level, Time: c.core.now()})
+	}
+	for _, cmd := range commands {
+		if err := c.core.applyRoot(ctx, cmd); err != nil {
+			return Admission{}, err
+		}
+	}
+	st := c.core.root.state.Load()
+	b, ok := st.Broker(req.Broker)
+	if !ok {
+		return Admission{}, fmt.Errorf("it was removed meanwhile: %w", storage.ErrFolderRefused)
+	}
+	if err := c.addToRoot(ctx, b); err != nil {
+		return Admission{}, err
+	}
+	a := Admission{Cluster: st.Cluster, Level: st.Level, Generation: b.Generation, RaftAddresses: map[storage.BrokerID]string{}}
+	for _, o := range st.Brokers {
+		if address := o.Addresses["raft"]; o.ID != req.Broker && address != "" {
+			a.RaftAddresses[o.ID] = address
+		}
+	}
+	return a, nil
+}
+
+// addToRoot adds a broker's replica to root's group unless it is in it. Root's leader would do so as well; this way the broker may
+// start at once.
+func (c Brokers) addToRoot(ctx context.Context, b root.Broker) error {
+	ctx, cancel := c.core.host.Bounded(ctx)
+	defer cancel()
+	for {
+		err := c.core.failed()
+		if err != nil {
+			return err
+		}
+		ms, err := c.core.host.Membership(ctx, raft.RootShard)
+		if err == nil {
+			if _, there := ms.Find(b.ID); there {
+				return nil
+			}
+			next := voters.Replica{Broker: b.ID, Number: ms.Number(b.ID, b.Generation)}
+			err = c.core.host.ChangeMembers(ctx, raft.RootShard, ms.Version, voters.Change{Kind: voters.Follow, Replica: next})
+		}
+		if err == nil {
+			return nil
+		}
+		if !raft.Pause(ctx, err) {
+			return fmt.Errorf("add its replica of root: %w: %w", storage.ErrUnavailable, err)
+		}
+	}
+}
+
+// SetBrokerState changes what is to become of a broker. Setting the state that it has is a success. Errors: storage.ErrConflict
+// (draining and decommissioning exclude each other), storage.ErrFolderRefused (no such broker, or removed), storage.ErrUnavailable,
+// storage.ErrOutcomeUnknown.
+func (c Brokers) SetBrokerState(ctx context.Context, id storage.BrokerID, state root.BrokerState) error {
+	if err := c.setBrokerState(ctx, id, state); err != nil {
+		return fmt.Errorf("make broker %s %s: %w", id, state, err)
+	}
+	return nil
+}
+
+func (c Brokers) setBrokerState(ctx context.Context, id storage.BrokerID, state root.BrokerState) error {
+	nonce, err := c.core.NewNonce()
+	if err != nil {
+		return err
+	}
+	st, err := c.core.readRoot(ctx)
+	if err != nil {
+		return err
+	}
+	b, ok := st.Broker(id)
+	if ok && b.State == state {
+		return nil
+	}
+	return c.core.applyRoot(ctx, &root.SetBrokerState{ID: id, ExpectVersion: b.StateVersion, To: state, Nonce: nonce})
+}
+
+// RemoveBroker takes a decommissioning broker out of the cluster for ever, once it is in no metadata group any more; its id is never taken again. Errors:
+// storage.ErrConflict (it is not decommissioning, the last, or still in a group), storage.ErrFolderRefused (no such broker), storage.ErrUnavailable (a group
+// does not answer), storage.ErrOutcomeUnknown.
+func (c Brokers) RemoveBroker(ctx context.Context, id storage.BrokerID) error {
+	if err := c.removeBroker(ctx, id); err != nil {
+		return fmt.Errorf("remove broker %s: %w", id, err)
+	}
+	return nil
+}
+
+func (c Brokers) removeBroker(ctx context.Context, id storage.BrokerID) error {
+	groups := c.core.Reconciler.ReadAllMembers(ctx)
+	if all := c.core.replicas(); len(groups) < len(all) {
+		return fmt.Errorf("%d of %d metadata groups do not answer: %w", len(all)-len(groups), len(all), storage.ErrUnavailable)
+	}
+	if !voters.MayRemove(id, slices.Collect(maps.Values(groups))) {
+		return fmt.Errorf("it is still in metadata groups: %w", storage.ErrConflict)
+	}
+	return c.core.applyRoot(ctx, &root.RemoveBroker{ID: id})
+}
+
+// RaiseLevel raises the cluster's level to to, which every broker, dead ones included, must have advertised. At that level already
+// is a success. Errors: storage.ErrConflict (some broker has not), storage.ErrInvalid, storage.ErrUnavailable,
+// storage.ErrOutcomeUnknown.
+func (c Brokers) RaiseLevel(ctx context.Context, to storage.Level) error {
+	st, err := c.core.readRoot(ctx)
+	if err == nil {
+		var res root.Result
+		if res, err = c.core.proposeRoot(ctx, &root.SetLevel{Expect: st.Level, To: to}); err == nil {
+			err = rootError(res)
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("raise the level to %d: %w", to, err)
+	}
+	return nil
+}
+
+// ReadBrokers are all registered brokers by id, by a linearizable read of root. Errors: storage.ErrUnavailable.
+func (c Brokers) ReadBrokers(ctx context.Context) ([]root.Broker, error) {
+	st, err := c.core.readRoot(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("list brokers: %w", err)
+	}
+	return st.Brokers, nil
+}
+
+// Refresh reports the last durable journal group to root; due every 30 s. storage.ErrFolderRefused: another process runs with this
+// broker's identity, or it was never registered; this one must stop serving.
+func (c Brokers) Refresh(ctx context.Context, journalGroup uint64) error {
+	if err := c.core.applyRoot(ctx, &root.RefreshBroker{ID: c.core.id.Broker, Boot: storage.Boot(c.core.boot.Load()), JournalGroup: journalGroup}); err != nil {
+		return fmt.Errorf("refresh broker %s: %w", c.core.id.Broker, err)
+	}
+	return nil
+}

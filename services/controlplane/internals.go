@@ -1,0 +1,66 @@
+package controlplane
+
+import (
+	"context"
+
+	sm "github.com/lni/dragonboat/v4/statemachine"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/raft"
+	"github.com/malachilog/malachi/services/controlplane/recovery"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/storage"
+)
+
+// internals exposes the private operations of a Core to its subpackages. It implements reconciler.Node and recovery.Node, which document the methods.
+type internals struct{ *ControlPlane }
+
+func (c internals) Host() *raft.Host               { return c.host }
+func (c internals) Boot() storage.Boot             { return storage.Boot(c.boot.Load()) }
+func (c internals) Replicas() []raft.LocalReplica  { return c.replicas() }
+func (c internals) SetLeader(shard, leader uint64) { c.leaderChanged(shard, leader) }
+func (c internals) Stop(err error)                 { c.stop(err) }
+func (c internals) Err() error                     { return c.failed() }
+
+func (c internals) CachedVnode(v uint32) *metadata.View { return c.routes.Load().vnode(v).view.Load() }
+
+func (c internals) Read(ctx context.Context, shard uint64) (any, error) { return c.read(ctx, shard) }
+
+func (c internals) Apply(ctx context.Context, cmd root.Command) error { return c.applyRoot(ctx, cmd) }
+
+func (c internals) MachineOf(shard uint64) sm.CreateConcurrentStateMachineFunc {
+	if shard == raft.RootShard {
+		return c.root.create
+	}
+	return c.routes.Load().vnode(uint32(shard - raft.VnodeShard)).create
+}
+
+func (c internals) Start(shard uint64) error {
+	if err := c.host.Start(shard, false, false, c.MachineOf(shard)); err != nil {
+		return err
+	}
+	if shard == raft.RootShard {
+		c.root.started.Store(true)
+	} else {
+		c.routes.Load().vnode(uint32(shard - raft.VnodeShard)).started.Store(true)
+	}
+	return nil
+}
+
+func (c internals) OverrideSnapshots(m recovery.Metadata) {
+	c.root.Override.Store(m.Root)
+	for _, r := range c.routes.Load().vnodes {
+		r.Override.Store(m.Vnodes[r.vnode])
+	}
+}
+
+// Recover calls recovery.Run on the Raft directory of a stopped broker.
+func Recover(ctx context.Context, cfg Config, id Identity, deps Deps, req recovery.Request) (recovery.Report, error) {
+	open := func(ctx context.Context, hostCfg raft.Config, hostDeps raft.Deps) (_ recovery.Node, err error) {
+		c := newControlPlane(Config{Dir: hostCfg.Dir, CommandTimeout: cfg.CommandTimeout}, id, deps)
+		hostCfg.CommandTimeout = c.cfg.CommandTimeout
+		c.host, err = raft.Open(ctx, hostCfg, id.host(), hostDeps, c.events())
+		return internals{c}, err
+	}
+	return recovery.Run(ctx, recovery.Config{Config: cfg.host(), ID: id.host()}, recovery.Deps{Deps: deps.withDefaults().host(), Open: open}, req)
+}

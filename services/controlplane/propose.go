@@ -1,0 +1,197 @@
+package controlplane
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/raft"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group"
+)
+
+func (c *Core) propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, error) {
+	if err := c.failed(); err != nil {
+		return nil, err
+	}
+	b, err := c.host.Propose(ctx, shard, cmd)
+	if c.Reconciler.IsRejoining(shard) && err == nil {
+		if _, rerr := c.read(ctx, shard); rerr != nil { // the caller goes on with what this broker has applied: it must hold the effect
+			return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, rerr)
+		}
+	}
+	stopped := c.failed()
+	switch {
+	case err == nil && len(b) > 0, stopped == nil:
+		return b, err
+	case errors.Is(err, storage.ErrOutcomeUnknown) && !errors.Is(err, stopped):
+		return nil, fmt.Errorf("%w: %w", err, stopped)
+	case errors.Is(err, storage.ErrOutcomeUnknown):
+		return nil, err
+	}
+	return nil, stopped // a stopped machine answers nothing
+}
+
+// LevelError refuses what only a higher level of the cluster has. It is a storage.ErrConflict.
+type LevelError struct {
+	Needs, Cluster storage.Level
+}
+
+// Error says what to do.
+func (e *LevelError) Error() string {
+	return fmt.Sprintf("this needs level %d, and the cluster is at level %d: once every broker runs a version that has it, raise the level with `malachi cluster level %d`",
+		e.Needs, e.Cluster, e.Needs)
+}
+
+// Unwrap gives the kind.
+func (e *LevelError) Unwrap() error { return storage.ErrConflict }
+
+// permit refuses a command of this level, as a LevelError, while the cluster is below: a replica that does not understand a log entry stops, and so would every broker of an
+// older build.
+func (c *Core) permit(ctx context.Context, needs storage.Level) error {
+	if needs <= max(c.root.state.Load().Level, storage.FirstLevel) {
+		return nil
+	}
+	st, err := c.readRoot(ctx) // it may have risen since
+	if err == nil && needs > st.Level {
+		err = &LevelError{Needs: needs, Cluster: st.Level}
+	}
+	return err
+}
+
+func (c *Core) proposeRoot(ctx context.Context, cmd root.Command) (root.Result, error) {
+	if err := c.permit(ctx, root.LevelOf(cmd)); err != nil {
+		return root.Result{}, err
+	}
+	b, err := root.Encode(cmd)
+	if err != nil {
+		return root.Result{}, err
+	}
+	if b, err = c.propose(ctx, raft.RootShard, b); err != nil {
+		return root.Result{}, err
+	}
+	return root.DecodeResult(b)
+}
+
+// applyRoot proposes a command to the root group, and returns a rejection as an error.
+func (c *Core) applyRoot(ctx context.Context, cmd root.Command) error {
+	res, err := c.proposeRoot(ctx, cmd)
+	if err != nil {
+		return err
+	}
+	return rootError(res)
+}
+
+func rootError(res root.Result) error {
+	var kind error
+	switch res.Outcome {
+	case root.OutcomeOK:
+		return nil
+	case root.OutcomeCloneOrRollback, root.OutcomeStaleBoot, root.OutcomeUnknownBroker, root.OutcomeFounded, root.OutcomeNotFounded,
+		root.OutcomeRemoved:
+		kind = storage.ErrFolderRefused
+	case root.OutcomeUnknownPolicy:
+		kind = storage.ErrPolicyNotFound
+	case root.OutcomeLimit:
+		kind = storage.ErrTooLarge
+	case root.OutcomeInvalid:
+		kind = storage.ErrInvalid
+	default:
+		kind = storage.ErrConflict
+	}
+	return fmt.Errorf("%s: %w", res.Detail, kind)
+}
+
+func (c *Core) proposeVnode(ctx context.Context, r *vnodeReplica, cmd metadata.Command, rng storage.RangeID) (metadata.Result, error) {
+	if err := c.permit(ctx, metadata.LevelOf(cmd)); err != nil {
+		return metadata.Result{}, err
+	}
+	// The cluster's level is on record in root. A vnode is told of it by whoever has the next command for it.
+	if l := c.root.state.Load().Level; l > r.view.Load().Level() {
+		_, err := c.proposeToVnode(ctx, r, &metadata.AdoptLevel{Level: l}, rng)
+		if errors.Is(err, storage.ErrOutcomeUnknown) { // not of cmd, which was never proposed
+			err = fmt.Errorf("vnode %d was told of level %d and has not answered: %w", r.vnode, l, storage.ErrUnavailable)
+		}
+		if err != nil {
+			return metadata.Result{}, err
+		}
+	}
+	return c.proposeToVnode(ctx, r, cmd, rng)
+}
+
+func (c *Core) proposeToVnode(ctx context.Context, r *vnodeReplica, cmd metadata.Command, rng storage.RangeID) (metadata.Result, error) {
+	b, err := metadata.Encode(cmd)
+	if err != nil {
+		return metadata.Result{}, err
+	}
+	if b, err = c.propose(ctx, r.shard, b); err != nil {
+		return metadata.Result{}, err
+	}
+	return metadata.DecodeResult(b, rng)
+}
+
+func (c *Core) command(ctx context.Context, name string, cmd metadata.Command) error {
+	_, err := c.segmentCommand(ctx, name, cmd, storage.RangeID{})
+	return err
+}
+
+func (c *Core) segmentCommand(ctx context.Context, name string, cmd metadata.Command, rng storage.RangeID) (metadata.Result, error) {
+	r, err := c.owner(name)
+	if err != nil {
+		return metadata.Result{}, err
+	}
+	res, err := c.proposeVnode(ctx, r, cmd, rng)
+	if err != nil {
+		return metadata.Result{}, err
+	}
+	return res, commandError(res)
+}
+
+// commandError turns a refusal into the error of its kind.
+func commandError(res metadata.Result) error {
+	var kind error
+	switch res.Outcome {
+	case metadata.OutcomeOK:
+		return nil
+	case metadata.OutcomeNotFound:
+		kind = storage.ErrTopicNotFound
+	case metadata.OutcomeExists:
+		kind = storage.ErrTopicExists
+	case metadata.OutcomeStaleRoute:
+		kind = storage.ErrStaleRoute
+	case metadata.OutcomeInvalid, metadata.OutcomeTopicMismatch:
+		kind = storage.ErrInvalid
+	case metadata.OutcomeLimit:
+		kind = storage.ErrTooLarge
+	case metadata.OutcomeNoGroup:
+		return group.ErrNoGroup
+	case metadata.OutcomeNoMember:
+		return group.ErrNoMember
+	case metadata.OutcomeNotOwner:
+		kind = group.ErrNotOwner
+	case metadata.OutcomeHasMembers:
+		return group.ErrMembers
+	default:
+		kind = storage.ErrConflict
+	}
+	return fmt.Errorf("%s: %w", res.Detail, kind)
+}
+
+// NewNonce draws the nonce of one intent. Keep it on every retry of that intent.
+func (c *Core) NewNonce() (metadata.Nonce, error) {
+	var n metadata.Nonce
+	if _, err := io.ReadFull(c.deps.Rand, n[:]); err != nil {
+		return metadata.Nonce{}, fmt.Errorf("draw a nonce: %w", err)
+	}
+	return n, nil
+}
+
+func (c *Core) drawNonce(n *metadata.Nonce) (err error) {
+	if n.IsZero() {
+		*n, err = c.NewNonce()
+	}
+	return err
+}

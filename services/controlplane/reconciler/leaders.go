@@ -1,0 +1,135 @@
+package reconciler
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/malachilog/malachi/services/controlplane/raft"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/voters"
+	"github.com/malachilog/malachi/storage"
+)
+
+// HandOver gives the leadership of every group that this broker leads to another voter that seems to run, and returns when each is
+// led by another one, or ctx ends. Before Close it spares the others an election. A group without another voter stays as it is.
+func (rc *Reconciler) HandOver(ctx context.Context) error {
+	ctx, cancel := rc.node.Host().Bounded(ctx)
+	defer cancel()
+	woken, done := rc.groups.wake.Wait()
+	defer done()
+	t := time.NewTicker(rc.cfg.ElectionTimeout)
+	defer t.Stop()
+	for {
+		left := 0
+		for _, r := range rc.node.Replicas() {
+			if rc.own(r.Leader) && rc.handOver(ctx, r.Shard) {
+				left++
+			}
+		}
+		if left == 0 {
+			return nil
+		}
+		select {
+		case <-ctx.Done():
+			return fmt.Errorf("hand over: %d groups are still led here: %w", left, ctx.Err())
+		case <-rc.deps.Closed:
+			return fmt.Errorf("hand over: %w", storage.ErrClosed)
+		case <-woken:
+		case <-t.C:
+		}
+	}
+}
+
+// handOver asks for the transfer of one group. False: there is nobody to take it.
+func (rc *Reconciler) handOver(ctx context.Context, shard uint64) bool {
+	v, fresh := rc.groups.view(shard)
+	if !fresh {
+		var err error
+		if v.members, err = rc.node.Host().Membership(ctx, shard); err != nil {
+			return true
+		}
+	}
+	// To the one that runs longest: to one that came back a moment ago the others may not have a connection yet.
+	var to voters.Replica
+	var since storage.Time
+	st := rc.node.CachedState()
+	for _, r := range v.members.Voters {
+		b, known := st.Broker(r.Broker)
+		if known && r.Broker != rc.cfg.Self && rc.alive(r.Broker) && b.State != root.BrokerDraining && (to.Broker == 0 || b.RegisterTime < since) {
+			to, since = r, b.RegisterTime
+		}
+	}
+	if to.Broker == 0 {
+		return false
+	}
+	if err := rc.node.Host().ChangeMembers(ctx, shard, 0, voters.Change{Kind: voters.Transfer, Replica: to}); err != nil {
+		rc.log.DebugContext(ctx, "a leadership could not be handed over", "group", raft.GroupName(shard), "err", err)
+	}
+	return true
+}
+
+// planStepDown transfers the leadership of a group away from this broker while
+// it is impaired. Raft may still work where the coordinator's calls do not.
+func (rc *Reconciler) planStepDown(shard uint64, v groupView) voters.Change {
+	// A pending transfer blocks proposals, so leave time between attempts.
+	if rc.canLead(rc.cfg.Self) || time.Since(v.since) < 2*rc.cfg.ElectionTimeout {
+		return voters.Change{}
+	}
+	st := rc.node.CachedState()
+	to, ok := PreferredLeader(shard, v.members, st, rc.canLead)
+	if !ok { // it can call nobody, so all others look impaired from here
+		to, ok = PreferredLeader(shard, v.members, st, func(b storage.BrokerID) bool {
+			return b != rc.cfg.Self && rc.alive(b)
+		})
+	}
+	if !ok {
+		return voters.Change{}
+	}
+	rc.groups.update(shard, func(v *groupView) { v.since = time.Now() })
+	return voters.Change{Kind: voters.Transfer, Replica: to}
+}
+
+func (rc *Reconciler) canLead(b storage.BrokerID) bool {
+	return rc.alive(b) && (rc.deps.Impaired == nil || !rc.deps.Impaired(b))
+}
+
+// balance moves the leadership of a group that has been left in peace for a while to the voter that should have it. If this broker sees fewer of the voters
+// than Raft needs to have come this far, its calls don't reach them: another one is to lead, one after the other until one sees more.
+func (rc *Reconciler) balance(shard uint64, v groupView, waits string) voters.Change {
+	seen := 0
+	for _, r := range v.members.Voters {
+		if rc.alive(r.Broker) {
+			seen++
+		}
+	}
+	deaf := seen <= len(v.members.Voters)/2
+	if waits != "" && !deaf || time.Since(v.since) < rc.cfg.BalanceAfter {
+		return voters.Change{}
+	}
+	to, ok := PreferredLeader(shard, v.members, rc.node.CachedState(), rc.canLead)
+	if deaf {
+		others := slices.DeleteFunc(slices.Clone(v.members.Voters), func(r voters.Replica) bool { return r.Broker == rc.cfg.Self })
+		if ok = len(others) > 0; ok {
+			to = others[int(time.Since(rc.opened)/rc.cfg.BalanceAfter)%len(others)]
+		}
+	}
+	if !ok || to.Broker == rc.cfg.Self {
+		return voters.Change{}
+	}
+	rc.groups.update(shard, func(v *groupView) { v.since = time.Now() }) // whether it works or not: once in a while
+	return voters.Change{Kind: voters.Transfer, Replica: to}
+}
+
+// PreferredLeader is the voter that should lead a group, so that the groups are led from all brokers that vote: the same one by
+// everybody's reckoning, unless it seems down or is about to go.
+func PreferredLeader(group uint64, ms voters.Members, st *root.State, alive func(storage.BrokerID) bool) (best voters.Replica, ok bool) {
+	for _, r := range ms.Voters {
+		b, known := st.Broker(r.Broker)
+		if known && b.State == root.BrokerActive && b.Ready() && alive(r.Broker) && (!ok || voters.Weight(group, r.Broker) > voters.Weight(group, best.Broker)) {
+			best, ok = r, true
+		}
+	}
+	return best, ok
+}
