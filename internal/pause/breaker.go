@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// TellAgain is between two warnings of the same kind.
-const TellAgain = time.Minute
+// WarnInterval is between two warnings of the same kind.
+const WarnInterval = time.Minute
 
 // Breaker is a pause that doubles with each failure. Its methods are safe for concurrent use.
 type Breaker struct {
@@ -19,8 +19,8 @@ type Breaker struct {
 	why   error
 }
 
-// Failed begins a pause, and keeps why.
-func (b *Breaker) Failed(now time.Time, err error) {
+// Trip begins a pause, and keeps why.
+func (b *Breaker) Trip(now time.Time, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	backoff := Backoff{First: cmp.Or(b.First, time.Second), Most: cmp.Or(b.Last, time.Minute)}
@@ -28,31 +28,31 @@ func (b *Breaker) Failed(now time.Time, err error) {
 	b.until, b.why = now.Add(b.pause), err
 }
 
-// Worked ends the pause.
-func (b *Breaker) Worked() {
+// Reset ends the pause.
+func (b *Breaker) Reset() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.pause, b.until, b.why = 0, time.Time{}, nil
 }
 
-// After is Failed or Worked.
-func (b *Breaker) After(now time.Time, err error) {
+// Observe is Failed or Worked.
+func (b *Breaker) Observe(now time.Time, err error) {
 	if err != nil {
-		b.Failed(now, err)
+		b.Trip(now, err)
 	} else {
-		b.Worked()
+		b.Reset()
 	}
 }
 
-// Told keeps why something failed that is no reason to wait.
-func (b *Breaker) Told(err error) {
+// SetError keeps why something failed that is no reason to wait.
+func (b *Breaker) SetError(err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.why = err
 }
 
-// Waits reports whether a pause lasts. Of a nil Breaker none does.
-func (b *Breaker) Waits(now time.Time) bool {
+// IsOpen reports whether a pause lasts. Of a nil Breaker none does.
+func (b *Breaker) IsOpen(now time.Time) bool {
 	if b == nil {
 		return false
 	}
@@ -61,8 +61,8 @@ func (b *Breaker) Waits(now time.Time) bool {
 	return now.Before(b.until)
 }
 
-// Why is the last failure, or nil if something has worked since.
-func (b *Breaker) Why() error {
+// LastError is the last failure, or nil if something has worked since.
+func (b *Breaker) LastError() error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.why

@@ -18,7 +18,7 @@ func For(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// After is how long to rest from a look over everything that is there, and took a time: every, or longer if the looks took more than a hundredth of the time otherwise, up to most.
-func After(took, every, most time.Duration) time.Duration {
+// ScanInterval is how long to rest from a look over everything that is there, and took a time: every, or longer if the looks took more than a hundredth of the time otherwise, up to most.
+func ScanInterval(took, every, most time.Duration) time.Duration {
 	return min(max(every, 100*took), max(every, most))
 }

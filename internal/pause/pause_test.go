@@ -37,7 +37,7 @@ func TestAfter(t *testing.T) {
 	for _, c := range []struct{ took, want time.Duration }{
 		{time.Millisecond, 5 * time.Second}, {100 * time.Millisecond, 10 * time.Second}, {time.Minute, time.Minute},
 	} {
-		if got := After(c.took, 5*time.Second, time.Minute); got != c.want {
+		if got := ScanInterval(c.took, 5*time.Second, time.Minute); got != c.want {
 			t.Errorf("after a look that took %v: %v, want %v", c.took, got, c.want)
 		}
 	}

@@ -94,7 +94,7 @@ func (s *Service) CreateTopic(ctx context.Context, req *v1.CreateTopicRequest) (
 	if err != nil {
 		return nil, err
 	}
-	return &v1.CreateTopicResponse{Topic: topic(t)}, nil
+	return &v1.CreateTopicResponse{Topic: topicToProto(t)}, nil
 }
 
 // nonceOf folds a client's nonce, any text, into 128 bits. Empty: none.
@@ -106,7 +106,7 @@ func nonceOf(s string) (n metadata.Nonce) {
 	return n
 }
 
-func topic(t *metadata.Topic) *v1.Topic {
+func topicToProto(t *metadata.Topic) *v1.Topic {
 	return &v1.Topic{
 		Policy: cmp.Or(t.Policy, root.DefaultPolicy),
 		Name:   t.Name, Uid: t.UID.String(), CreateTime: rpc.Timestamp(t.CreateTime), MetaVersion: t.MetaVersion, Labels: t.Labels,
@@ -129,7 +129,7 @@ func (s *Service) ListTopics(ctx context.Context, req *v1.ListTopicsRequest) (*v
 	}
 	out := &v1.ListTopicsResponse{}
 	for _, t := range topics {
-		out.Topics = append(out.Topics, topic(t))
+		out.Topics = append(out.Topics, topicToProto(t))
 	}
 	if more && len(topics) > 0 {
 		out.NextPageToken = rpc.PageToken("t:", topics[len(topics)-1].Name)
@@ -137,7 +137,7 @@ func (s *Service) ListTopics(ctx context.Context, req *v1.ListTopicsRequest) (*v
 	return out, nil
 }
 
-func (s *Service) find(ctx context.Context, name string) (*metadata.Topic, error) {
+func (s *Service) readTopic(ctx context.Context, name string) (*metadata.Topic, error) {
 	if err := validName(name); err != nil {
 		return nil, err
 	}
@@ -150,16 +150,16 @@ func (s *Service) find(ctx context.Context, name string) (*metadata.Topic, error
 
 // DescribeTopic shows a topic with its ranges.
 func (s *Service) DescribeTopic(ctx context.Context, req *v1.DescribeTopicRequest) (*v1.DescribeTopicResponse, error) {
-	t, err := s.find(ctx, req.GetName())
+	t, err := s.readTopic(ctx, req.GetName())
 	if err != nil {
 		return nil, err
 	}
 	within := t.UID.String() + "/"
-	ranges, next, err := paged(req.GetPage(), "r:"+within, t.Ranges(), func(r *metadata.Range) string { return strings.TrimPrefix(r.ID.String(), within) }, byNumbers)
+	ranges, next, err := selectPage(req.GetPage(), "r:"+within, t.Ranges(), func(r *metadata.Range) string { return strings.TrimPrefix(r.ID.String(), within) }, compareNumericIDs)
 	if err != nil {
 		return nil, err
 	}
-	return &v1.DescribeTopicResponse{Topic: topic(t), NextPageToken: next, Ranges: s.rangesOf(ctx, ranges)}, nil
+	return &v1.DescribeTopicResponse{Topic: topicToProto(t), NextPageToken: next, Ranges: s.rangesOf(ctx, ranges)}, nil
 }
 
 func (s *Service) rangesOf(ctx context.Context, ranges []*metadata.Range) []*v1.Range {
@@ -226,16 +226,16 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 	var err error
 	if of {
 		t, err = s.deps.ControlPlane.UpdateTopic(ctx, u)
-	} else if t, err = s.find(ctx, u.Name); err == nil && u.ExpectVersion != 0 && u.ExpectVersion != t.MetaVersion {
+	} else if t, err = s.readTopic(ctx, u.Name); err == nil && u.ExpectVersion != 0 && u.ExpectVersion != t.MetaVersion {
 		err = fmt.Errorf("topic %s is at version %d: %w", u.Name, t.MetaVersion, storage.ErrConflict)
 	}
 	if err != nil {
 		return nil, err
 	}
 	if req.Ranges == nil {
-		return &v1.UpdateTopicResponse{Topic: topic(t)}, nil
+		return &v1.UpdateTopicResponse{Topic: topicToProto(t)}, nil
 	}
-	return s.resize(ctx, t, int(req.GetRanges()))
+	return s.resizeTopic(ctx, t, int(req.GetRanges()))
 }
 
 // DeleteTopic deletes a topic.
@@ -259,7 +259,7 @@ func (s *Service) DeleteTopic(ctx context.Context, req *v1.DeleteTopicRequest) (
 
 // ListSegments lists a topic's segments by range and seq.
 func (s *Service) ListSegments(ctx context.Context, req *v1.ListSegmentsRequest) (*v1.ListSegmentsResponse, error) {
-	t, err := s.find(ctx, req.GetTopic())
+	t, err := s.readTopic(ctx, req.GetTopic())
 	if err != nil {
 		return nil, err
 	}
@@ -272,8 +272,8 @@ func (s *Service) ListSegments(ctx context.Context, req *v1.ListSegmentsRequest)
 		}
 	}
 	within := t.UID.String() + "/"
-	segments, next, err := paged(cmp.Or(req.GetPage(), &v1.PageRequest{}), "s:"+within, all,
-		func(seg *metadata.Segment) string { return strings.TrimPrefix(seg.ID.String(), within) }, byNumbers)
+	segments, next, err := selectPage(cmp.Or(req.GetPage(), &v1.PageRequest{}), "s:"+within, all,
+		func(seg *metadata.Segment) string { return strings.TrimPrefix(seg.ID.String(), within) }, compareNumericIDs)
 	if err != nil {
 		return nil, err
 	}
@@ -299,7 +299,7 @@ func (s *Service) segmentOf(t *metadata.Topic, seg *metadata.Segment, committed 
 	if p, resolved := s.deps.ControlPlane.CachedState().PolicyOf(t.Policy); resolved {
 		wanted = p.ReplicationFactor
 	}
-	out.Replicas, out.Incoming, out.CopiesWanted = ids(seg.Replicas), ids(seg.Incoming()), int32(wanted)
+	out.Replicas, out.Incoming, out.CopiesWanted = formatBrokerIDs(seg.Replicas), formatBrokerIDs(seg.Incoming()), int32(wanted)
 	if seg.State == metadata.SegmentOpen {
 		if end, told := committed[seg.ID]; told {
 			e := uint64(end)

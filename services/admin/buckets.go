@@ -20,15 +20,15 @@ type Buckets []string
 // Check refuses what is no list of such URLs.
 func (b Buckets) Check() error {
 	for _, url := range b {
-		if err := recordable(url); err != nil {
+		if err := validateBucketURL(url); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// recordable refuses what is no URL of a bucket, and a folder that would be another one for a broker that was started elsewhere.
-func recordable(url string) error {
+// validateBucketURL refuses what is no URL of a bucket, and a folder that would be another one for a broker that was started elsewhere.
+func validateBucketURL(url string) error {
 	t, err := bucketurl.Parse(url)
 	if err == nil && t.Dir != nil && !filepath.IsAbs(t.Dir.Path) {
 		err = fmt.Errorf("dir:%s: name the whole path: every broker reads it: %w", t.Dir.Path, storage.ErrInvalid)
@@ -43,7 +43,7 @@ func (b Buckets) Allow(url string) error {
 		return nil
 	}
 	for _, known := range b {
-		if k, err := bucketurl.Parse(known); err == nil && holds(k, t) {
+		if k, err := bucketurl.Parse(known); err == nil && containsBucket(k, t) {
 			return nil
 		}
 	}
@@ -51,8 +51,8 @@ func (b Buckets) Allow(url string) error {
 		"bucket %s is not one that callers may name: see allowed_buckets in the broker's configuration", url)
 }
 
-// inFull puts all that was added to an error of Allow into its text: callers get no other, and would not know where the bucket comes from that they have not named.
-func inFull(err error) error {
+// flattenAllowError puts all that was added to an error of Allow into its text: callers get no other, and would not know where the bucket comes from that they have not named.
+func flattenAllowError(err error) error {
 	own, ok := errors.AsType[*rpc.Error](err)
 	if !ok || own.Metadata["config_key"] != "allowed_buckets" {
 		return err
@@ -60,36 +60,36 @@ func inFull(err error) error {
 	return &rpc.Error{Reason: own.Reason, Text: err.Error(), Metadata: own.Metadata}
 }
 
-// holds reports whether the other bucket is this one, or a part of it. How it is called (region, class, encryption) does not matter, where it is does.
-func holds(b, other bucketurl.Target) bool {
+// containsBucket reports whether the other bucket is this one, or a part of it. How it is called (region, class, encryption) does not matter, where it is does.
+func containsBucket(b, other bucketurl.Target) bool {
 	switch {
 	case b.Dir != nil && other.Dir != nil:
-		return within(filepath.Clean(b.Dir.Path), filepath.Clean(other.Dir.Path), string(filepath.Separator))
+		return containsPath(filepath.Clean(b.Dir.Path), filepath.Clean(other.Dir.Path), string(filepath.Separator))
 	case b.S3 != nil && other.S3 != nil:
-		return b.S3.Bucket == other.S3.Bucket && strings.TrimSuffix(b.S3.Endpoint, "/") == strings.TrimSuffix(other.S3.Endpoint, "/") && within(b.Prefix, other.Prefix, "/")
+		return b.S3.Bucket == other.S3.Bucket && strings.TrimSuffix(b.S3.Endpoint, "/") == strings.TrimSuffix(other.S3.Endpoint, "/") && containsPath(b.Prefix, other.Prefix, "/")
 	case b.Minio != nil && other.Minio != nil:
-		return b.Minio.Bucket == other.Minio.Bucket && b.Minio.Endpoint == other.Minio.Endpoint && b.Minio.Plain == other.Minio.Plain && within(b.Prefix, other.Prefix, "/")
+		return b.Minio.Bucket == other.Minio.Bucket && b.Minio.Endpoint == other.Minio.Endpoint && b.Minio.Plain == other.Minio.Plain && containsPath(b.Prefix, other.Prefix, "/")
 	}
 	return false
 }
 
-func within(path, other, separator string) bool {
+func containsPath(path, other, separator string) bool {
 	return path == "" || path == other || strings.HasPrefix(other, strings.TrimSuffix(path, separator)+separator)
 }
 
 // sources are the buckets that restores read now, so that each is closed after its last reader.
 type sources struct {
 	mu sync.Mutex
-	of map[string]*reading
+	of map[string]*sourceRefs
 }
 
-type reading struct {
+type sourceRefs struct {
 	calls  int
 	closed chan struct{} // made when the last call has ended, closed when the bucket is
 }
 
-// read notes a reader of a bucket, once nobody closes it. done ends that, and closes the bucket if it was the last.
-func (s *sources) read(ctx context.Context, url string, closeIt func(context.Context, string) error) (done func() error, err error) {
+// acquireSource notes a reader of a bucket, once nobody closes it. done ends that, and closes the bucket if it was the last.
+func (s *sources) acquireSource(ctx context.Context, url string, closeIt func(context.Context, string) error) (done func() error, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for s.of[url] != nil && s.of[url].closed != nil {
@@ -106,17 +106,17 @@ func (s *sources) read(ctx context.Context, url string, closeIt func(context.Con
 	}
 	r := s.of[url]
 	if r == nil {
-		r = &reading{}
+		r = &sourceRefs{}
 		if s.of == nil {
-			s.of = map[string]*reading{}
+			s.of = map[string]*sourceRefs{}
 		}
 		s.of[url] = r
 	}
 	r.calls++
-	return func() error { return s.done(context.WithoutCancel(ctx), url, r, closeIt) }, nil
+	return func() error { return s.releaseSource(context.WithoutCancel(ctx), url, r, closeIt) }, nil
 }
 
-func (s *sources) done(ctx context.Context, url string, r *reading, closeIt func(context.Context, string) error) error {
+func (s *sources) releaseSource(ctx context.Context, url string, r *sourceRefs, closeIt func(context.Context, string) error) error {
 	s.mu.Lock()
 	if r.calls--; r.calls > 0 {
 		s.mu.Unlock()
@@ -132,26 +132,26 @@ func (s *sources) done(ctx context.Context, url string, r *reading, closeIt func
 	return err
 }
 
-// readings are the buckets that one call reads, for one goroutine.
-type readings struct {
+// sourceLeases are the buckets that one call reads, for one goroutine.
+type sourceLeases struct {
 	all     *sources
 	closeIt func(context.Context, string) error
 	done    map[string]func() error // by URL
 }
 
-// begin notes that the call reads a bucket, until end.
-func (r *readings) begin(ctx context.Context, url string) error {
+// acquireSource notes that the call reads a bucket, until end.
+func (r *sourceLeases) acquireSource(ctx context.Context, url string) error {
 	if r.done[url] != nil {
 		return nil
 	}
-	done, err := r.all.read(ctx, url, r.closeIt)
+	done, err := r.all.acquireSource(ctx, url, r.closeIt)
 	if err == nil {
 		r.done[url] = done
 	}
 	return err
 }
 
-func (r *readings) end() error {
+func (r *sourceLeases) releaseAll() error {
 	var all []error
 	for _, done := range r.done {
 		all = append(all, done())

@@ -61,7 +61,7 @@ func (s *Service) SetBrokerState(ctx context.Context, req *v1.SetBrokerStateRequ
 	if !ok {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "state %.40q: want active, draining or decommissioning", req.GetState())
 	}
-	id, err := s.member(ctx, req.GetBroker())
+	id, err := s.parseMemberID(ctx, req.GetBroker())
 	if err != nil {
 		return nil, err
 	}
@@ -74,7 +74,7 @@ func (s *Service) SetBrokerState(ctx context.Context, req *v1.SetBrokerStateRequ
 	}
 	for _, b := range brokers {
 		if b.ID == id {
-			return &v1.SetBrokerStateResponse{Broker: s.broker(b, s.deps.Peers.States(ctx))}, nil
+			return &v1.SetBrokerStateResponse{Broker: s.brokerToProto(b, s.deps.Peers.States(ctx))}, nil
 		}
 	}
 	return &v1.SetBrokerStateResponse{Broker: &v1.Broker{Id: id.String()}}, nil // it had nothing left and has gone already
@@ -103,12 +103,12 @@ func (s *Service) ListBlockedRanges(ctx context.Context, req *v1.ListBlockedRang
 	}
 	key := func(r *v1.BlockedRange) string { return r.Topic + "\x00" + r.Range }
 	slices.SortFunc(out.Ranges, func(a, b *v1.BlockedRange) int { return strings.Compare(key(a), key(b)) })
-	out.Ranges, out.NextPageToken, err = paged(req.GetPage(), "b:", out.Ranges, key, strings.Compare)
+	out.Ranges, out.NextPageToken, err = selectPage(req.GetPage(), "b:", out.Ranges, key, strings.Compare)
 	return out, err
 }
 
-// broker is one broker for people.
-func (s *Service) broker(b root.Broker, states map[storage.BrokerID]State) *v1.Broker {
+// brokerToProto is one broker for people.
+func (s *Service) brokerToProto(b root.Broker, states map[storage.BrokerID]State) *v1.Broker {
 	absent := s.deps.Peers.Absent(b.ID)
 	e := &v1.Broker{
 		Id: b.ID.String(), Boot: uint64(b.Boot), AdministrativeState: b.State.String(), Alive: absent == 0 && b.Boot > 0, Addresses: b.Addresses,
@@ -121,21 +121,21 @@ func (s *Service) broker(b root.Broker, states map[storage.BrokerID]State) *v1.B
 	return e
 }
 
-func ids(of []storage.BrokerID) (out []string) {
+func formatBrokerIDs(of []storage.BrokerID) (out []string) {
 	for _, b := range of {
 		out = append(out, b.String())
 	}
 	return out
 }
 
-// rootPatience is how long a status waits for the brokers as the cluster has them.
-const rootPatience = 2 * time.Second
+// rootReadTimeout is how long a status waits for the brokers as the cluster has them.
+const rootReadTimeout = 2 * time.Second
 
-// oldView is said of the root group where no quorum of it answers.
-const oldView = "a quorum of its voters: none answers this broker, which shows what it knew last"
+// staleViewNote is said of the root group where no quorum of it answers.
+const staleViewNote = "a quorum of its voters: none answers this broker, which shows what it knew last"
 
-// part is a broker or a metadata group in the answer of GetClusterStatus, which pages both as one list.
-type part struct {
+// statusEntry is a broker or a metadata group in the answer of GetClusterStatus, which pages both as one list.
+type statusEntry struct {
 	key string
 	add func()
 }
@@ -143,7 +143,7 @@ type part struct {
 // GetClusterStatus shows the cluster. A broker that is cut off from the others shows what it knew last, and says so: that is when somebody asks.
 func (s *Service) GetClusterStatus(ctx context.Context, req *v1.GetClusterStatusRequest) (*v1.GetClusterStatusResponse, error) {
 	st := s.deps.ControlPlane.Status()
-	call, cancel := context.WithTimeout(ctx, rootPatience)
+	call, cancel := context.WithTimeout(ctx, rootReadTimeout)
 	defer cancel()
 	brokers, err := s.deps.ControlPlane.ReadBrokers(call)
 	old := errors.Is(err, storage.ErrUnavailable) && !errors.Is(err, storage.ErrClosed) && ctx.Err() == nil
@@ -155,24 +155,24 @@ func (s *Service) GetClusterStatus(ctx context.Context, req *v1.GetClusterStatus
 	}
 	out := &v1.GetClusterStatusResponse{ClusterId: st.Cluster.String(), Level: int32(st.Level), Vnodes: int32(len(st.Vnodes)), Version: s.deps.Version, Copies: s.deps.Peers.Copies()}
 	states := s.deps.Peers.States(ctx)
-	var parts []part
+	var parts []statusEntry
 	for _, b := range brokers {
-		parts = append(parts, part{"b" + b.ID.String(), func() { out.Brokers = append(out.Brokers, s.broker(b, states)) }})
+		parts = append(parts, statusEntry{"b" + b.ID.String(), func() { out.Brokers = append(out.Brokers, s.brokerToProto(b, states)) }})
 	}
 	for _, g := range s.deps.Cluster.RaftGroups() {
-		m := &v1.MetadataGroup{Vnode: int32(g.Vnode), Voters: ids(g.Voters), NonVoting: ids(g.NonVoting), Applied: g.Applied, Waits: g.Waits}
+		m := &v1.MetadataGroup{Vnode: int32(g.Vnode), Voters: formatBrokerIDs(g.Voters), NonVoting: formatBrokerIDs(g.NonVoting), Applied: g.Applied, Waits: g.Waits}
 		if g.Leader != 0 {
 			m.Leader = g.Leader.String()
 		}
 		switch {
 		case old && m.Vnode < 0:
-			m.Waits = oldView
+			m.Waits = staleViewNote
 		case m.Leader == "" && m.Waits == "":
 			m.Waits = "a leader, for which a quorum of its voters must answer"
 		}
-		parts = append(parts, part{fmt.Sprintf("g%08d", m.GetVnode()+1), func() { out.Groups = append(out.Groups, m) }}) // the root's is -1
+		parts = append(parts, statusEntry{fmt.Sprintf("g%08d", m.GetVnode()+1), func() { out.Groups = append(out.Groups, m) }}) // the root's is -1
 	}
-	parts, out.NextPageToken, err = paged(req.GetPage(), "c:", parts, func(p part) string { return p.key }, strings.Compare)
+	parts, out.NextPageToken, err = selectPage(req.GetPage(), "c:", parts, func(p statusEntry) string { return p.key }, strings.Compare)
 	for _, p := range parts {
 		p.add()
 	}

@@ -9,9 +9,9 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 )
 
-// paged cuts the page that is asked for out of a whole list, which is in the order of its keys. The token has the key of the last entry, which may be gone
+// selectPage cuts the page that is asked for out of a whole list, which is in the order of its keys. The token has the key of the last entry, which may be gone
 // when it comes back. Without a request the page is the list.
-func paged[T any](p *v1.PageRequest, kind string, all []T, key func(T) string, order func(a, b string) int) (of []T, next string, err error) {
+func selectPage[T any](p *v1.PageRequest, kind string, all []T, key func(T) string, order func(a, b string) int) (of []T, next string, err error) {
 	if p == nil {
 		return all, "", nil
 	}
@@ -32,8 +32,8 @@ func paged[T any](p *v1.PageRequest, kind string, all []T, key func(T) string, o
 	return all[:size], rpc.PageToken(kind, key(all[size-1])), nil
 }
 
-// byNumbers is the order of ids of ranges and segments within a topic: <timeline>-<range>/<segment>, of which the last two are decimal.
-func byNumbers(a, b string) int {
+// compareNumericIDs is the order of ids of ranges and segments within a topic: <timeline>-<range>/<segment>, of which the last two are decimal.
+func compareNumericIDs(a, b string) int {
 	numbers := func(s string) []string {
 		return strings.FieldsFunc(s, func(r rune) bool { return r == '-' || r == '/' })
 	}

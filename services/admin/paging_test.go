@@ -20,7 +20,7 @@ func TestPagesGoOnWhereEntriesAreGone(t *testing.T) {
 		var got []string
 		left, p := slices.Clone(all), &v1.PageRequest{PageSize: 2}
 		for {
-			page, next, err := paged(p, "s:", left, self, byNumbers)
+			page, next, err := selectPage(p, "s:", left, self, compareNumericIDs)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -37,10 +37,10 @@ func TestPagesGoOnWhereEntriesAreGone(t *testing.T) {
 			t.Errorf("with %q deleted on the way: %q", gone, got)
 		}
 	}
-	if page, next, err := paged(nil, "s:", all, self, byNumbers); err != nil || next != "" || len(page) != len(all) {
+	if page, next, err := selectPage(nil, "s:", all, self, compareNumericIDs); err != nil || next != "" || len(page) != len(all) {
 		t.Errorf("without a request: %q, %q, %v", page, next, err)
 	}
-	if _, _, err := paged(&v1.PageRequest{PageToken: rpc.PageToken("t:", all[0])}, "s:", all, self, byNumbers); err == nil {
+	if _, _, err := selectPage(&v1.PageRequest{PageToken: rpc.PageToken("t:", all[0])}, "s:", all, self, compareNumericIDs); err == nil {
 		t.Error("the token of another list is taken")
 	}
 }

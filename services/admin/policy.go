@@ -35,7 +35,7 @@ func nameOf[T comparable](names map[string]T, v *T) *string {
 	return nil
 }
 
-func choose[T comparable](field string, names map[string]T, v *string, faults []string) (*T, []string) {
+func parseEnum[T comparable](field string, names map[string]T, v *string, faults []string) (*T, []string) {
 	if v == nil {
 		return nil, faults
 	}
@@ -51,7 +51,7 @@ func choose[T comparable](field string, names map[string]T, v *string, faults []
 	return &of, faults
 }
 
-func number[A, B int | int32](v *A) *B {
+func convertInt[A, B int | int32](v *A) *B {
 	if v == nil {
 		return nil
 	}
@@ -59,7 +59,7 @@ func number[A, B int | int32](v *A) *B {
 	return &n
 }
 
-func span(field string, d *durationpb.Duration, faults []string) (*time.Duration, []string) {
+func parseDuration(field string, d *durationpb.Duration, faults []string) (*time.Duration, []string) {
 	if d == nil {
 		return nil, faults
 	}
@@ -70,8 +70,8 @@ func span(field string, d *durationpb.Duration, faults []string) (*time.Duration
 	return &out, faults
 }
 
-// neither is said of a bound that is there and says nothing.
-const neither = ": want max, or off as true"
+// emptyBoundText is said of a bound that is there and says nothing.
+const emptyBoundText = ": want max, or off as true"
 
 func ageBound(field string, m *v1.MaxAge, faults []string) (*tiering.Limit[time.Duration], []string) {
 	switch {
@@ -80,9 +80,9 @@ func ageBound(field string, m *v1.MaxAge, faults []string) (*tiering.Limit[time.
 	case m.GetOff():
 		return &tiering.Limit[time.Duration]{}, faults
 	case m.GetMax() == nil:
-		return nil, append(faults, field+neither)
+		return nil, append(faults, field+emptyBoundText)
 	}
-	d, faults := span(field, m.GetMax(), faults)
+	d, faults := parseDuration(field, m.GetMax(), faults)
 	if d == nil {
 		return nil, faults
 	}
@@ -99,7 +99,7 @@ func byteBound(field string, m *v1.MaxBytes, faults []string) (*tiering.Limit[ui
 	}
 	of, ok := m.GetBound().(*v1.MaxBytes_Max)
 	if !ok {
-		return nil, append(faults, field+neither)
+		return nil, append(faults, field+emptyBoundText)
 	}
 	l := tiering.Max(of.Max)
 	return &l, faults
@@ -114,7 +114,7 @@ func countBound(field string, m *v1.MaxCount, faults []string) (*tiering.Limit[u
 	}
 	of, ok := m.GetBound().(*v1.MaxCount_Max)
 	if !ok {
-		return nil, append(faults, field+neither)
+		return nil, append(faults, field+emptyBoundText)
 	}
 	l := tiering.Max(of.Max)
 	return &l, faults
@@ -150,27 +150,27 @@ func countBoundOf(l *tiering.Limit[uint64]) *v1.MaxCount {
 	return &v1.MaxCount{Bound: &v1.MaxCount_Max{Max: l.Value}}
 }
 
-func spanOf(d *time.Duration) *durationpb.Duration {
+func durationToProto(d *time.Duration) *durationpb.Duration {
 	if d == nil {
 		return nil
 	}
 	return durationpb.New(*d)
 }
 
-// settingsOf reads settings, with every fault of their form.
-func settingsOf(p *v1.PolicySettings) (s root.Settings, faults []string) {
+// parseSettings reads settings, with every fault of their form.
+func parseSettings(p *v1.PolicySettings) (s root.Settings, faults []string) {
 	if p == nil {
 		return s, nil
 	}
-	s = root.Settings{ReplicationFactor: number[int32, int](p.ReplicationFactor), MinReplicas: number[int32, int](p.MinReplicas), SpreadBy: p.SpreadBy,
-		MinDomains: number[int32, int](p.MinDomains), SegmentMaxBytes: p.SegmentMaxBytes, Tiering: p.Tiering, TieringBucket: p.TieringBucket,
-		TieringStorageClass: p.TieringStorageClass, MaxRanges: number[int32, int](p.MaxRanges)}
-	s.Acks, faults = choose("acks", acksNames, p.Acks, faults)
-	s.Placement, faults = choose("placement", placementNames, p.Placement, faults)
-	s.SegmentMaxAge, faults = span("segment_max_age", p.SegmentMaxAge, faults)
+	s = root.Settings{ReplicationFactor: convertInt[int32, int](p.ReplicationFactor), MinReplicas: convertInt[int32, int](p.MinReplicas), SpreadBy: p.SpreadBy,
+		MinDomains: convertInt[int32, int](p.MinDomains), SegmentMaxBytes: p.SegmentMaxBytes, Tiering: p.Tiering, TieringBucket: p.TieringBucket,
+		TieringStorageClass: p.TieringStorageClass, MaxRanges: convertInt[int32, int](p.MaxRanges)}
+	s.Acks, faults = parseEnum("acks", acksNames, p.Acks, faults)
+	s.Placement, faults = parseEnum("placement", placementNames, p.Placement, faults)
+	s.SegmentMaxAge, faults = parseDuration("segment_max_age", p.SegmentMaxAge, faults)
 	s.RetentionMaxAge, faults = ageBound("retention_max_age", p.RetentionMaxAge, faults)
 	s.RetentionMaxBytes, faults = byteBound("retention_max_bytes", p.RetentionMaxBytes, faults)
-	s.TieringDelay, faults = span("tiering_delay", p.TieringDelay, faults)
+	s.TieringDelay, faults = parseDuration("tiering_delay", p.TieringDelay, faults)
 	s.LocalRetentionMaxAge, faults = ageBound("local_retention_max_age", p.LocalRetentionMaxAge, faults)
 	s.LocalRetentionMaxBytes, faults = byteBound("local_retention_max_bytes", p.LocalRetentionMaxBytes, faults)
 	s.SplitBytesPerSecond, faults = byteBound("split_bytes_per_second", p.SplitBytesPerSecond, faults)
@@ -188,19 +188,19 @@ func settingsOf(p *v1.PolicySettings) (s root.Settings, faults []string) {
 	return s, faults
 }
 
-func settings(s root.Settings) *v1.PolicySettings {
-	return &v1.PolicySettings{ReplicationFactor: number[int, int32](s.ReplicationFactor), MinReplicas: number[int, int32](s.MinReplicas),
-		Acks: nameOf(acksNames, s.Acks), SpreadBy: s.SpreadBy, MinDomains: number[int, int32](s.MinDomains), Placement: nameOf(placementNames, s.Placement),
-		SegmentMaxBytes: s.SegmentMaxBytes, SegmentMaxAge: spanOf(s.SegmentMaxAge), RetentionMaxAge: ageBoundOf(s.RetentionMaxAge),
+func settingsToProto(s root.Settings) *v1.PolicySettings {
+	return &v1.PolicySettings{ReplicationFactor: convertInt[int, int32](s.ReplicationFactor), MinReplicas: convertInt[int, int32](s.MinReplicas),
+		Acks: nameOf(acksNames, s.Acks), SpreadBy: s.SpreadBy, MinDomains: convertInt[int, int32](s.MinDomains), Placement: nameOf(placementNames, s.Placement),
+		SegmentMaxBytes: s.SegmentMaxBytes, SegmentMaxAge: durationToProto(s.SegmentMaxAge), RetentionMaxAge: ageBoundOf(s.RetentionMaxAge),
 		RetentionMaxBytes: byteBoundOf(s.RetentionMaxBytes), Tiering: s.Tiering, TieringBucket: s.TieringBucket, TieringStorageClass: s.TieringStorageClass,
-		TieringDelay: spanOf(s.TieringDelay), LocalRetentionMaxAge: ageBoundOf(s.LocalRetentionMaxAge),
+		TieringDelay: durationToProto(s.TieringDelay), LocalRetentionMaxAge: ageBoundOf(s.LocalRetentionMaxAge),
 		LocalRetentionMaxBytes: byteBoundOf(s.LocalRetentionMaxBytes), SplitBytesPerSecond: byteBoundOf(s.SplitBytesPerSecond),
-		SplitRecordsPerSecond: countBoundOf(s.SplitRecordsPerSecond), MaxRanges: number[int, int32](s.MaxRanges),
+		SplitRecordsPerSecond: countBoundOf(s.SplitRecordsPerSecond), MaxRanges: convertInt[int, int32](s.MaxRanges),
 		GroupMaxIdle: ageBoundOf(s.GroupMaxIdle)}
 }
 
-func policy(st *root.State, p root.NamedPolicy) *v1.Policy {
-	out := &v1.Policy{Name: p.Name, Version: p.Version, Settings: settings(p.Settings), Effective: settings(p.Values()), Origins: map[string]string{},
+func policyToProto(st *root.State, p root.NamedPolicy) *v1.Policy {
+	out := &v1.Policy{Name: p.Name, Version: p.Version, Settings: settingsToProto(p.Settings), Effective: settingsToProto(p.Values()), Origins: map[string]string{},
 		Quorum: int32(p.Quorum())}
 	for _, name := range root.SettingNames() {
 		out.Origins[name] = st.Origin(p, name)
@@ -208,14 +208,14 @@ func policy(st *root.State, p root.NamedPolicy) *v1.Policy {
 	return out
 }
 
-// changed shows a policy that was just changed by a call to this broker, whose state holds the effect.
-func (s *Service) changed(name string) (*v1.Policy, error) {
+// describeChangedPolicy shows a policy that was just changed by a call to this broker, whose state holds the effect.
+func (s *Service) describeChangedPolicy(name string) (*v1.Policy, error) {
 	st := s.deps.ControlPlane.CachedState()
 	p, ok := st.NamedPolicy(name)
 	if !ok {
 		return nil, fmt.Errorf("policy %s was deleted since: %w", name, storage.ErrPolicyNotFound)
 	}
-	return policy(st, p), nil
+	return policyToProto(st, p), nil
 }
 
 func (s *Service) policyOf(ctx context.Context, name string) (*root.State, root.NamedPolicy, error) {
@@ -236,13 +236,13 @@ func (s *Service) ListPolicies(ctx context.Context, req *v1.ListPoliciesRequest)
 	if err != nil {
 		return nil, err
 	}
-	policies, next, err := paged(cmp.Or(req.GetPage(), &v1.PageRequest{}), "p:", st.Policies, func(p root.NamedPolicy) string { return p.Name }, strings.Compare)
+	policies, next, err := selectPage(cmp.Or(req.GetPage(), &v1.PageRequest{}), "p:", st.Policies, func(p root.NamedPolicy) string { return p.Name }, strings.Compare)
 	if err != nil {
 		return nil, err
 	}
 	out := &v1.ListPoliciesResponse{NextPageToken: next}
 	for _, p := range policies {
-		out.Policies = append(out.Policies, policy(st, p))
+		out.Policies = append(out.Policies, policyToProto(st, p))
 	}
 	return out, nil
 }
@@ -253,12 +253,12 @@ func (s *Service) DescribePolicy(ctx context.Context, req *v1.DescribePolicyRequ
 	if err != nil {
 		return nil, err
 	}
-	return &v1.DescribePolicyResponse{Policy: policy(st, p)}, nil
+	return &v1.DescribePolicyResponse{Policy: policyToProto(st, p)}, nil
 }
 
-// change reads what a request changes. Every fault is told at once.
-func change(name string, set *v1.PolicySettings, unset []string) (root.Settings, error) {
-	to, faults := settingsOf(set)
+// parsePolicyChange reads what a request changes. Every fault is told at once.
+func parsePolicyChange(name string, set *v1.PolicySettings, unset []string) (root.Settings, error) {
+	to, faults := parseSettings(set)
 	for _, u := range unset {
 		switch {
 		case !slices.Contains(root.SettingNames(), u):
@@ -278,7 +278,7 @@ func (s *Service) CreatePolicy(ctx context.Context, req *v1.CreatePolicyRequest)
 	if err := metadata.ValidPolicyName(req.GetName()); err != nil {
 		return nil, &rpc.Error{Reason: v1.Reason_INVALID_ARGUMENT, Text: "policy name", Cause: err}
 	}
-	set, err := change(req.GetName(), req.GetSettings(), nil)
+	set, err := parsePolicyChange(req.GetName(), req.GetSettings(), nil)
 	if err != nil {
 		return nil, err
 	}
@@ -292,13 +292,13 @@ func (s *Service) CreatePolicy(ctx context.Context, req *v1.CreatePolicyRequest)
 	if _, err := s.deps.Cluster.UpdatePolicy(ctx, controlplane.PolicyUpdate{Name: req.GetName(), Create: true, Settings: set, Nonce: nonce}); err != nil {
 		return nil, err
 	}
-	p, err := s.changed(req.GetName())
+	p, err := s.describeChangedPolicy(req.GetName())
 	return &v1.CreatePolicyResponse{Policy: p}, err
 }
 
 // UpdatePolicy changes a policy.
 func (s *Service) UpdatePolicy(ctx context.Context, req *v1.UpdatePolicyRequest) (*v1.UpdatePolicyResponse, error) {
-	set, err := change(req.GetName(), req.GetSettings(), req.GetUnset())
+	set, err := parsePolicyChange(req.GetName(), req.GetSettings(), req.GetUnset())
 	if err != nil {
 		return nil, err
 	}
@@ -309,7 +309,7 @@ func (s *Service) UpdatePolicy(ctx context.Context, req *v1.UpdatePolicyRequest)
 	if err != nil {
 		return nil, err
 	}
-	p, err := s.changed(req.GetName())
+	p, err := s.describeChangedPolicy(req.GetName())
 	return &v1.UpdatePolicyResponse{Policy: p}, err
 }
 
@@ -357,7 +357,7 @@ func (s *Service) DeletePolicy(ctx context.Context, req *v1.DeletePolicyRequest)
 
 // PreviewPolicy compares what is to be done with topics before and after a change, by the planner that decides it.
 func (s *Service) PreviewPolicy(ctx context.Context, req *v1.PreviewPolicyRequest) (*v1.PreviewPolicyResponse, error) {
-	set, err := change(req.GetName(), req.GetSettings(), req.GetUnset())
+	set, err := parsePolicyChange(req.GetName(), req.GetSettings(), req.GetUnset())
 	if err != nil {
 		return nil, err
 	}
@@ -372,7 +372,7 @@ func (s *Service) PreviewPolicy(ctx context.Context, req *v1.PreviewPolicyReques
 		if before.Tiers() == after.Tiers() && before.TieringBucket == after.TieringBucket {
 			return
 		}
-		if e := effect(t, s.deps.Plan(t, before), s.deps.Plan(t, after)); e != nil {
+		if e := diffPlans(t, s.deps.Plan(t, before), s.deps.Plan(t, after)); e != nil {
 			out.Topics = append(out.Topics, e)
 		}
 	}
@@ -380,19 +380,19 @@ func (s *Service) PreviewPolicy(ctx context.Context, req *v1.PreviewPolicyReques
 		err = s.eachTopic(ctx, func(t *metadata.Topic) { compare(t, t.Policy) })
 	} else {
 		var t *metadata.Topic
-		if t, err = s.find(ctx, req.GetTopic()); err == nil {
+		if t, err = s.readTopic(ctx, req.GetTopic()); err == nil {
 			compare(t, req.GetName())
 		}
 	}
 	if err != nil {
 		return nil, err
 	}
-	out.Topics, out.NextPageToken, err = paged(req.GetPage(), "e:", out.Topics, (*v1.PolicyEffect).GetTopic, strings.Compare)
+	out.Topics, out.NextPageToken, err = selectPage(req.GetPage(), "e:", out.Topics, (*v1.PolicyEffect).GetTopic, strings.Compare)
 	return out, err
 }
 
-// effect is what the plan after does to a topic that the plan before does not; nil: nothing.
-func effect(t *metadata.Topic, before, after tiering.Plan) *v1.PolicyEffect {
+// diffPlans is what the plan after does to a topic that the plan before does not; nil: nothing.
+func diffPlans(t *metadata.Topic, before, after tiering.Plan) *v1.PolicyEffect {
 	type step struct {
 		kind tiering.Kind
 		id   storage.SegmentID

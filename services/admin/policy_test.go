@@ -24,7 +24,7 @@ func TestSettingsOnTheWire(t *testing.T) {
 	seen := map[string]string{}
 	check := func(name string, s root.Settings) {
 		t.Helper()
-		b, err := protojson.Marshal(settings(s))
+		b, err := protojson.Marshal(settingsToProto(s))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -32,7 +32,7 @@ func TestSettingsOnTheWire(t *testing.T) {
 		if err := protojson.Unmarshal(b, &p); err != nil {
 			t.Fatal(err)
 		}
-		if got, faults := settingsOf(&p); len(faults) > 0 || !reflect.DeepEqual(got, s) {
+		if got, faults := parseSettings(&p); len(faults) > 0 || !reflect.DeepEqual(got, s) {
 			t.Errorf("%s: %s came back as %+v, %v", name, b, got, faults)
 		}
 		text := strings.ReplaceAll(string(b), " ", "")
@@ -67,7 +67,7 @@ func TestSettingsOnTheWire(t *testing.T) {
 func TestFaultsOfSettingsAreToldTogether(t *testing.T) {
 	some := "some"
 	ftp := "ftp://x"
-	_, err := change("p", &v1.PolicySettings{Acks: &some, Placement: &some, RetentionMaxAge: &v1.MaxAge{}, RetentionMaxBytes: &v1.MaxBytes{},
+	_, err := parsePolicyChange("p", &v1.PolicySettings{Acks: &some, Placement: &some, RetentionMaxAge: &v1.MaxAge{}, RetentionMaxBytes: &v1.MaxBytes{},
 		LocalRetentionMaxAge: &v1.MaxAge{Bound: &v1.MaxAge_Off{}}, TieringBucket: &ftp}, []string{"colour", "acks", "tiering_bucket"})
 	if err == nil {
 		t.Fatal("taken")
@@ -152,14 +152,14 @@ func TestEffectIsWhatTheChangeAdds(t *testing.T) {
 	advance := func(to storage.Offset) tiering.Plan {
 		return tiering.Plan{Actions: []tiering.Action{{Kind: tiering.Advance, Range: rid, Start: to}, {Kind: tiering.Upload, Segment: storage.SegmentID{Range: rid, Seq: 2}}}}
 	}
-	e := effect(topic, advance(10), advance(20))
+	e := diffPlans(topic, advance(10), advance(20))
 	if e.GetDeleted().GetSegments() != 1 || e.GetDeleted().GetBytes() != 100 || e.GetUploaded().GetSegments() != 0 {
 		t.Errorf("one segment more goes: %v", e)
 	}
-	if e := effect(topic, advance(20), advance(20)); e != nil {
+	if e := diffPlans(topic, advance(20), advance(20)); e != nil {
 		t.Errorf("no change: %v", e)
 	}
-	if e := effect(topic, tiering.Plan{}, advance(20)); e.GetDeleted().GetSegments() != 2 || e.GetUploaded().GetBytes() != 100 {
+	if e := diffPlans(topic, tiering.Plan{}, advance(20)); e.GetDeleted().GetSegments() != 2 || e.GetUploaded().GetBytes() != 100 {
 		t.Errorf("all of it: %v", e)
 	}
 }
@@ -167,7 +167,7 @@ func TestEffectIsWhatTheChangeAdds(t *testing.T) {
 // TestFoldersOfPoliciesAreAbsolute: each broker would have its own idea of a relative one.
 func TestFoldersOfPoliciesAreAbsolute(t *testing.T) {
 	for url, ok := range map[string]bool{"dir:/shared": true, "dir:shared": false, "s3://logs?region=eu-central-1": true} {
-		if _, faults := settingsOf(&v1.PolicySettings{TieringBucket: &url}); (len(faults) == 0) != ok {
+		if _, faults := parseSettings(&v1.PolicySettings{TieringBucket: &url}); (len(faults) == 0) != ok {
 			t.Errorf("%s: %v", url, faults)
 		}
 	}

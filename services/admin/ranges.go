@@ -17,7 +17,7 @@ import (
 
 // SplitRange replaces a range by its halves.
 func (s *Service) SplitRange(ctx context.Context, req *v1.SplitRangeRequest) (*v1.SplitRangeResponse, error) {
-	ranges, err := s.replace(ctx, req.GetTopic(), req.GetRange())
+	ranges, err := s.replaceRanges(ctx, req.GetTopic(), req.GetRange())
 	return &v1.SplitRangeResponse{Ranges: ranges}, err
 }
 
@@ -26,21 +26,21 @@ func (s *Service) MergeRanges(ctx context.Context, req *v1.MergeRangesRequest) (
 	if len(req.GetRanges()) != 2 {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d ranges to merge: want the two halves of one", len(req.GetRanges()))
 	}
-	ranges, err := s.replace(ctx, req.GetTopic(), req.GetRanges()...)
+	ranges, err := s.replaceRanges(ctx, req.GetTopic(), req.GetRanges()...)
 	if err != nil {
 		return nil, err
 	}
 	return &v1.MergeRangesResponse{Range: ranges[0]}, nil
 }
 
-func (s *Service) replace(ctx context.Context, name string, named ...string) ([]*v1.Range, error) {
-	t, err := s.find(ctx, name)
+func (s *Service) replaceRanges(ctx context.Context, name string, named ...string) ([]*v1.Range, error) {
+	t, err := s.readTopic(ctx, name)
 	if err != nil {
 		return nil, err
 	}
 	old := make([]*metadata.Range, len(named))
 	for i, text := range named {
-		if old[i] = rangeNamed(t, text); old[i] == nil {
+		if old[i] = findRange(t, text); old[i] == nil {
 			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "topic %s has no range %.120q: see malachi range list %s", t.Name, text, t.Name)
 		}
 	}
@@ -59,7 +59,7 @@ func (s *Service) replace(ctx context.Context, name string, named ...string) ([]
 		return nil, fmt.Errorf("topic %s: %w", name, err)
 	}
 	uid := t.UID
-	if t, err = s.find(ctx, name); err == nil && t.UID != uid {
+	if t, err = s.readTopic(ctx, name); err == nil && t.UID != uid {
 		err = fmt.Errorf("topic %s was deleted meanwhile: %w", name, storage.ErrTopicNotFound)
 	}
 	if err != nil {
@@ -74,21 +74,21 @@ func (s *Service) replace(ctx context.Context, name string, named ...string) ([]
 	return s.rangesOf(ctx, into), nil
 }
 
-// resizeAtOnce bounds how many ranges of a topic are split, or pairs merged, at a time.
-const resizeAtOnce = 4
+// resizeConcurrency bounds how many ranges of a topic are split, or pairs merged, at a time.
+const resizeConcurrency = 4
 
-// resize splits and merges the ranges of a topic until it has n, all equally wide. What somebody else replaces meanwhile is looked at again.
-func (s *Service) resize(ctx context.Context, t *metadata.Topic, n int) (*v1.UpdateTopicResponse, error) {
+// resizeTopic splits and merges the ranges of a topic until it has n, all equally wide. What somebody else replaces meanwhile is looked at again.
+func (s *Service) resizeTopic(ctx context.Context, t *metadata.Topic, n int) (*v1.UpdateTopicResponse, error) {
 	out, uid := &v1.UpdateTopicResponse{}, t.UID
 	for {
-		steps := toward(t.Owners(), uint8(bits.TrailingZeros(uint(n))))
+		steps := planResizeStep(t.Owners(), uint8(bits.TrailingZeros(uint(n))))
 		if len(steps) == 0 {
-			out.Topic = topic(t)
+			out.Topic = topicToProto(t)
 			return out, nil
 		}
 		failed := make([]error, len(steps))
 		var group errgroup.Group
-		group.SetLimit(resizeAtOnce)
+		group.SetLimit(resizeConcurrency)
 		for i, ids := range steps {
 			group.Go(func() error {
 				_, failed[i] = s.deps.Peers.Replace(ctx, ids...)
@@ -96,7 +96,7 @@ func (s *Service) resize(ctx context.Context, t *metadata.Topic, n int) (*v1.Upd
 			})
 		}
 		_ = group.Wait() // each has its own
-		next, err := s.find(ctx, t.Name)
+		next, err := s.readTopic(ctx, t.Name)
 		if err == nil && next.UID != uid {
 			err = fmt.Errorf("topic %s was deleted meanwhile: %w", t.Name, storage.ErrTopicNotFound)
 		}
@@ -120,9 +120,9 @@ func (s *Service) resize(ctx context.Context, t *metadata.Topic, n int) (*v1.Upd
 	}
 }
 
-// toward is the next step on the way to ranges of one depth: the pairs to merge, and when there are none left, the ranges to split. So a topic never has more ranges on
+// planResizeStep is the next step on the way to ranges of one depth: the pairs to merge, and when there are none left, the ranges to split. So a topic never has more ranges on
 // the way than before or after it.
-func toward(owners []*metadata.Range, depth uint8) (steps [][]storage.RangeID) {
+func planResizeStep(owners []*metadata.Range, depth uint8) (steps [][]storage.RangeID) {
 	for i, r := range owners {
 		if i > 0 && r.Slice.Depth > depth {
 			if _, halves := owners[i-1].Slice.With(r.Slice); halves {
@@ -141,8 +141,8 @@ func toward(owners []*metadata.Range, depth uint8) (steps [][]storage.RangeID) {
 	return steps
 }
 
-// rangeNamed finds a range by its id, or by its seq: that of the newest timeline, if a restore has begun another one. Nil: there is none.
-func rangeNamed(t *metadata.Topic, text string) *metadata.Range {
+// findRange finds a range by its id, or by its seq: that of the newest timeline, if a restore has begun another one. Nil: there is none.
+func findRange(t *metadata.Topic, text string) *metadata.Range {
 	if id, err := storage.ParseRangeID(text); err == nil {
 		return t.Range(id)
 	}

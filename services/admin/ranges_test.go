@@ -30,7 +30,7 @@ func TestTowardRangesOfOneDepth(t *testing.T) {
 		depth := uint8(random.IntN(7))
 		most := max(len(owners), 1<<depth)
 		for rounds := 0; ; rounds++ {
-			steps := toward(owners, depth)
+			steps := planResizeStep(owners, depth)
 			if len(steps) == 0 {
 				break
 			}

@@ -20,7 +20,7 @@ type Resolution struct {
 
 // ClearFailed has a broker recover its folder.
 func (s *Service) ClearFailed(ctx context.Context, req *v1.ClearFailedRequest) (*v1.ClearFailedResponse, error) {
-	id, err := s.member(ctx, req.GetBroker())
+	id, err := s.parseMemberID(ctx, req.GetBroker())
 	if err == nil {
 		err = s.deps.Peers.ClearFailed(ctx, id)
 	}
@@ -30,8 +30,8 @@ func (s *Service) ClearFailed(ctx context.Context, req *v1.ClearFailedRequest) (
 	return &v1.ClearFailedResponse{}, nil
 }
 
-// member parses the id of a broker of this cluster.
-func (s *Service) member(ctx context.Context, text string) (storage.BrokerID, error) {
+// parseMemberID parses the id of a broker of this cluster.
+func (s *Service) parseMemberID(ctx context.Context, text string) (storage.BrokerID, error) {
 	id, err := storage.ParseBrokerID(text)
 	if err != nil {
 		return 0, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "broker %.40q: want 16 hex digits: see malachi broker list", text)
@@ -51,7 +51,7 @@ func (s *Service) ResolveSegment(ctx context.Context, req *v1.ResolveSegmentRequ
 	if req.LostFrom != nil && req.GetGiveUp() {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "lost_from is of a sealed segment, give_up of an open one: set one of them")
 	}
-	t, err := s.find(ctx, req.GetTopic())
+	t, err := s.readTopic(ctx, req.GetTopic())
 	if err != nil {
 		return nil, err
 	}
@@ -71,7 +71,7 @@ func (s *Service) ResolveSegment(ctx context.Context, req *v1.ResolveSegmentRequ
 	if err != nil {
 		return nil, err
 	}
-	if t, err = s.find(ctx, req.GetTopic()); err != nil {
+	if t, err = s.readTopic(ctx, req.GetTopic()); err != nil {
 		return nil, err
 	}
 	out := &v1.ResolveSegmentResponse{Copies: res.Copies, Advice: res.Advice}

@@ -68,7 +68,7 @@ func (s *Service) MoveBucket(ctx context.Context, req *v1.MoveBucketRequest) (*v
 	if _, err := bucketurl.Parse(req.GetFrom()); err != nil { // as it is on record
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "from: %v", err)
 	}
-	if err := recordable(req.GetTo()); err != nil {
+	if err := validateBucketURL(req.GetTo()); err != nil {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "to: %v", err)
 	}
 	if err := s.deps.Buckets.Allow(req.GetTo()); err != nil {
@@ -133,13 +133,13 @@ func objectSum(s sweep.Sum) *v1.ObjectSum {
 type source struct {
 	url     string
 	cluster storage.ClusterID
-	reads   *readings
+	reads   *sourceLeases
 }
 
-// reading finds the source that a request names, and closes it after read, with all other buckets that were opened for it.
-func (s *Service) reading(ctx context.Context, from, cluster string, read func(source) error) (err error) {
+// withRestoreSource finds the source that a request names, and closes it after read, with all other buckets that were opened for it.
+func (s *Service) withRestoreSource(ctx context.Context, from, cluster string, read func(source) error) (err error) {
 	var of source
-	if err := recordable(from); err != nil {
+	if err := validateBucketURL(from); err != nil {
 		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "from: %v", err)
 	}
 	if of.url, err = bucketurl.ReadOnly(from); err != nil {
@@ -153,13 +153,13 @@ func (s *Service) reading(ctx context.Context, from, cluster string, read func(s
 			return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%v", err)
 		}
 	}
-	of.reads = &readings{all: &s.sources, closeIt: s.deps.Restore.CloseSource, done: map[string]func() error{}}
+	of.reads = &sourceLeases{all: &s.sources, closeIt: s.deps.Restore.CloseSource, done: map[string]func() error{}}
 	defer func() {
-		if closeErr := of.reads.end(); err == nil {
+		if closeErr := of.reads.releaseAll(); err == nil {
 			err = closeErr
 		}
 	}()
-	if err := of.reads.begin(ctx, of.url); err != nil {
+	if err := of.reads.acquireSource(ctx, of.url); err != nil {
 		return err
 	}
 	if of.cluster, err = s.deps.Restore.Source(ctx, of.url, of.cluster); err != nil {
@@ -185,8 +185,8 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 			}
 		}
 	}
-	return out, s.reading(ctx, req.GetFrom(), req.GetCluster(), func(from source) error {
-		want.Reads = from.reads.begin
+	return out, s.withRestoreSource(ctx, req.GetFrom(), req.GetCluster(), func(from source) error {
+		want.Reads = from.reads.acquireSource
 		plans, err := s.deps.Restore.Plans(ctx, from.url, from.cluster, want)
 		if err != nil {
 			return err
@@ -201,7 +201,7 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 		}
 		out.Cluster = from.cluster.String()
 		for _, p := range plans {
-			out.Topics = append(out.Topics, restorable(p))
+			out.Topics = append(out.Topics, restorableToProto(p))
 		}
 		for _, p := range policies {
 			out.Policies = append(out.Policies, p.Name)
@@ -210,7 +210,7 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 	})
 }
 
-func restorable(r restore.Restorable) *v1.RestorableTopic {
+func restorableToProto(r restore.Restorable) *v1.RestorableTopic {
 	out := &v1.RestorableTopic{Uid: r.UID.String(), Name: r.Name, NotRestorable: r.Why, Deleted: r.Deleted, Note: r.Note, Kept: r.Kept}
 	if p := r.Plan; p != nil {
 		out.Name, out.Segments, out.Records, out.Bytes, out.Groups = p.State.Name, uint64(p.Segments), p.Offsets, p.Bytes, uint64(len(p.Groups))
@@ -224,7 +224,7 @@ func restorable(r restore.Restorable) *v1.RestorableTopic {
 // RestorePolicies brings policies back.
 func (s *Service) RestorePolicies(ctx context.Context, req *v1.RestorePoliciesRequest) (*v1.RestorePoliciesResponse, error) {
 	out := &v1.RestorePoliciesResponse{}
-	return out, s.reading(ctx, req.GetFrom(), req.GetCluster(), func(from source) error {
+	return out, s.withRestoreSource(ctx, req.GetFrom(), req.GetCluster(), func(from source) error {
 		if err := s.allowPolicies(ctx, from); err != nil {
 			return err
 		}
@@ -251,7 +251,7 @@ func (s *Service) allowPolicies(ctx context.Context, from source) error {
 	}
 	for _, p := range policies {
 		if err := s.deps.Buckets.Allow(restore.BucketOf(p)); err != nil {
-			return inFull(fmt.Errorf("policy %s: %w", p.Name, err))
+			return flattenAllowError(fmt.Errorf("policy %s: %w", p.Name, err))
 		}
 	}
 	return nil
@@ -269,13 +269,13 @@ func (s *Service) RestoreTopic(ctx context.Context, req *v1.RestoreTopicRequest)
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "uid: %v: see PlanRestore", err)
 	}
 	out := &v1.RestoreTopicResponse{}
-	return out, s.reading(ctx, req.GetFrom(), req.GetCluster(), func(from source) error {
-		want := restore.Wanted{As: req.GetAs(), WithoutUnreachable: req.GetWithoutUnreachable(), Allow: s.deps.Buckets.Allow, Reads: from.reads.begin}
+	return out, s.withRestoreSource(ctx, req.GetFrom(), req.GetCluster(), func(from source) error {
+		want := restore.Wanted{As: req.GetAs(), WithoutUnreachable: req.GetWithoutUnreachable(), Allow: s.deps.Buckets.Allow, Reads: from.reads.acquireSource}
 		r, err := s.deps.Restore.Topic(ctx, from.url, from.cluster, uid, want)
 		if err != nil {
-			return inFull(fmt.Errorf("restore topic %s from %s: %w", uid, req.GetFrom(), err))
+			return flattenAllowError(fmt.Errorf("restore topic %s from %s: %w", uid, req.GetFrom(), err))
 		}
-		out.Topic = restorable(r)
+		out.Topic = restorableToProto(r)
 		return nil
 	})
 }

@@ -23,8 +23,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// askAllPatience bounds the query for blocked ranges on all brokers.
-const askAllPatience = 3 * time.Second
+// blockedTimeout bounds the query for blocked ranges on all brokers.
+const blockedTimeout = 3 * time.Second
 
 // Shards reports on the metadata shards.
 type Shards interface {
@@ -86,19 +86,19 @@ func (cv *ClusterView) Replace(ctx context.Context, ids ...storage.RangeID) ([]s
 // Blocked implements Local.
 func (cv *ClusterView) Blocked(id storage.RangeID) string { return cv.deps.Coordinator.Blocked(id) }
 
-// committedPatience bounds how long somebody who looks at ranges waits for primaries, and committedAtOnce how many are asked at a time.
+// committedTimeout bounds how long somebody who looks at ranges waits for primaries, and committedConcurrency how many are asked at a time.
 const (
-	committedPatience = time.Second
-	committedAtOnce   = 32
+	committedTimeout     = time.Second
+	committedConcurrency = 32
 )
 
 // Committed asks the primaries of open segments.
 func (cv *ClusterView) Committed(ctx context.Context, open []*metadata.Segment) map[storage.SegmentID]storage.End {
-	ctx, cancel := context.WithTimeout(ctx, committedPatience)
+	ctx, cancel := context.WithTimeout(ctx, committedTimeout)
 	defer cancel()
 	out, mu := make(map[storage.SegmentID]storage.End, len(open)), sync.Mutex{}
 	var group errgroup.Group
-	group.SetLimit(committedAtOnce)
+	group.SetLimit(committedConcurrency)
 	for _, seg := range open {
 		group.Go(func() error {
 			if end, err := cv.deps.Committed(ctx, seg); err == nil {
@@ -123,16 +123,16 @@ func (cv *ClusterView) TopicName(uid storage.TopicUID) string {
 
 // Copies is what is short of copies, over all topics.
 func (cv *ClusterView) Copies() *v1.Copies {
-	s := cv.deps.Repair.Shortage(false)
+	s := cv.deps.Repair.CountUnderReplicated(false)
 	return &v1.Copies{
-		ShortSegments: int64(s.Segments), MissingBytes: s.Missing, Coming: int64(s.Coming), ComingBytes: s.ComingBytes, ShortOpen: int64(s.Open),
+		ShortSegments: int64(s.Segments), MissingBytes: s.Missing, Coming: int64(s.Incoming), ComingBytes: s.IncomingBytes, ShortOpen: int64(s.Open),
 	}
 }
 
 // AllBlocked asks every broker that is there. What nobody answers for is told: a group without a quorum has no coordinator, and that one knows of no
 // blocked range must not look as if there were none.
 func (cv *ClusterView) AllBlocked(ctx context.Context) (blocked map[storage.RangeID]string, unanswered []int32, err error) {
-	ctx, cancel := context.WithTimeout(ctx, askAllPatience)
+	ctx, cancel := context.WithTimeout(ctx, blockedTimeout)
 	defer cancel()
 	before := cv.vnodeLeaders()
 	blocked = cv.deps.Coordinator.AllBlocked()
@@ -141,9 +141,9 @@ func (cv *ClusterView) AllBlocked(ctx context.Context) (blocked map[storage.Rang
 	// Concurrently, because one silent broker uses up the whole timeout.
 	var led map[uint32]bool
 	var quorums sync.WaitGroup
-	quorums.Go(func() { led = cv.haveQuorum(ctx) })
-	cv.askOthers(func(id storage.BrokerID, c *connect.Client) {
-		part, err := blockedOf(ctx, c)
+	quorums.Go(func() { led = cv.probeShardQuorums(ctx) })
+	cv.callLivePeers(func(id storage.BrokerID, c *connect.Client) {
+		part, err := fetchBlocked(ctx, c)
 		if err != nil {
 			cv.deps.Logger.DebugContext(ctx, "a broker does not say which ranges are blocked", "broker", id.String(), "error", err)
 			return
@@ -154,11 +154,11 @@ func (cv *ClusterView) AllBlocked(ctx context.Context) (blocked map[storage.Rang
 		maps.Copy(blocked, part)
 	})
 	quorums.Wait()
-	return blocked, silent(cv.deps.ControlPlane.Vnodes(), led, before, cv.vnodeLeaders(), answered), nil
+	return blocked, listUnreportedShards(cv.deps.ControlPlane.Vnodes(), led, before, cv.vnodeLeaders(), answered), nil
 }
 
-// silent are the vnodes that nobody has answered for: without a quorum, or with a leader that was not asked, or was another before.
-func silent(vnodes []uint32, led map[uint32]bool, before, after map[uint32]storage.BrokerID, answered map[storage.BrokerID]bool) (out []int32) {
+// listUnreportedShards are the vnodes that nobody has answered for: without a quorum, or with a leader that was not asked, or was another before.
+func listUnreportedShards(vnodes []uint32, led map[uint32]bool, before, after map[uint32]storage.BrokerID, answered map[storage.BrokerID]bool) (out []int32) {
 	for _, v := range vnodes {
 		leader := before[v]
 		if !led[v] || leader == 0 || leader != after[v] || !answered[leader] {
@@ -168,7 +168,7 @@ func silent(vnodes []uint32, led map[uint32]bool, before, after map[uint32]stora
 	return out
 }
 
-func blockedOf(ctx context.Context, c *connect.Client) (map[storage.RangeID]string, error) {
+func fetchBlocked(ctx context.Context, c *connect.Client) (map[storage.RangeID]string, error) {
 	res, err := intrav1connect.NewCoordinatorServiceClient(c).Blocked(ctx, &intrav1.BlockedRequest{})
 	if err != nil {
 		return nil, err
@@ -184,8 +184,8 @@ func blockedOf(ctx context.Context, c *connect.Client) (map[storage.RangeID]stri
 	return out, nil
 }
 
-// askOthers calls f for every other broker that is there, all at once, and returns when all calls have.
-func (cv *ClusterView) askOthers(f func(storage.BrokerID, *connect.Client)) {
+// callLivePeers calls f for every other broker that is there, all at once, and returns when all calls have.
+func (cv *ClusterView) callLivePeers(f func(storage.BrokerID, *connect.Client)) {
 	var group sync.WaitGroup
 	defer group.Wait()
 	for _, id := range cv.deps.LivePeers() {
@@ -206,8 +206,8 @@ func (cv *ClusterView) vnodeLeaders() map[uint32]storage.BrokerID {
 	return out
 }
 
-// haveQuorum are the vnodes that a quorum of their brokers answers for now.
-func (cv *ClusterView) haveQuorum(ctx context.Context) map[uint32]bool {
+// probeShardQuorums are the vnodes that a quorum of their brokers answers for now.
+func (cv *ClusterView) probeShardQuorums(ctx context.Context) map[uint32]bool {
 	var mu sync.Mutex
 	var group sync.WaitGroup
 	out := map[uint32]bool{}
@@ -224,16 +224,16 @@ func (cv *ClusterView) haveQuorum(ctx context.Context) map[uint32]bool {
 	return out
 }
 
-// statePatience bounds the question to each broker how it is.
-const statePatience = time.Second
+// stateTimeout bounds the question to each broker how it is.
+const stateTimeout = time.Second
 
 // States asks the other brokers that are there how they are.
 func (cv *ClusterView) States(ctx context.Context) map[storage.BrokerID]State {
-	ctx, cancel := context.WithTimeout(ctx, statePatience)
+	ctx, cancel := context.WithTimeout(ctx, stateTimeout)
 	defer cancel()
 	out := map[storage.BrokerID]State{cv.deps.Self: cv.deps.State()}
 	var mu sync.Mutex
-	cv.askOthers(func(id storage.BrokerID, c *connect.Client) {
+	cv.callLivePeers(func(id storage.BrokerID, c *connect.Client) {
 		res, err := intrav1connect.NewClusterServiceClient(c).Hello(ctx, &intrav1.HelloRequest{Broker: uint64(cv.deps.Self)})
 		if err != nil || storage.BrokerID(res.GetBroker()) != id {
 			return // its state stays unknown

@@ -15,7 +15,7 @@ func TestSilenceIsNotNo(t *testing.T) {
 	after := map[uint32]storage.BrokerID{0: 1, 1: 2, 2: 2, 3: 1, 4: 1, 5: 3}
 	answered := map[storage.BrokerID]bool{1: true, 2: true}
 	// 2 has changed hands, 3 had no leader, 4 has no quorum, and the leader of 5 is silent.
-	if got := silent(vnodes, led, before, after, answered); !slices.Equal(got, []int32{2, 3, 4, 5}) {
+	if got := listUnreportedShards(vnodes, led, before, after, answered); !slices.Equal(got, []int32{2, 3, 4, 5}) {
 		t.Errorf("unanswered: %v", got)
 	}
 }

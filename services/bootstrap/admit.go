@@ -20,7 +20,9 @@ type Registry interface {
 }
 
 // StartAdmitting lets other brokers join the cluster and register their starts through this one.
-func (n *Node) StartAdmitting(r Registry) { n.Discovery.Admits(admitter{n.cfg.Self, n.deps.Peers, r}) }
+func (n *Node) StartAdmitting(r Registry) {
+	n.Discovery.SetAdmitter(admitter{n.cfg.Self, n.deps.Peers, r})
+}
 
 // admitter adds brokers to the registry.
 type admitter struct {
@@ -30,8 +32,8 @@ type admitter struct {
 }
 
 // Admit implements discovery.Admitter.
-func (a admitter) Admit(ctx context.Context, n discovery.Newcomer) (discovery.Admission, error) {
-	if err := a.onlyOne(ctx, n); err != nil {
+func (a admitter) Admit(ctx context.Context, n discovery.Applicant) (discovery.Admission, error) {
+	if err := a.rejectClone(ctx, n); err != nil {
 		return discovery.Admission{}, err
 	}
 	addresses := map[string]string{"rpc": n.RPC, "raft": n.Raft, "api": n.API, "gossip": n.Gossip}
@@ -53,8 +55,8 @@ func (a admitter) Admit(ctx context.Context, n discovery.Newcomer) (discovery.Ad
 	return out, nil
 }
 
-// onlyOne refuses a broker whose id answers at the address that is registered for it, if that is another one: its folder is a copy of one that is in use.
-func (a admitter) onlyOne(ctx context.Context, n discovery.Newcomer) error {
+// rejectClone refuses a broker whose id answers at the address that is registered for it, if that is another one: its folder is a copy of one that is in use.
+func (a admitter) rejectClone(ctx context.Context, n discovery.Applicant) error {
 	known, _ := a.registry.CachedState().Broker(n.Broker)
 	at := known.Addresses["rpc"]
 	if at == "" || at == n.RPC {

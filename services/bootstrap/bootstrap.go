@@ -59,9 +59,9 @@ type Node struct {
 func New(cfg Config, deps Deps) (_ *Node, err error) {
 	n := &Node{cfg: cfg, deps: deps, marker: marker{deps.Dir}}
 	n.cfg.Member = IsMember(deps.Dir)
-	d := discovery.Deps{Logger: deps.Logger, Marker: n.marker, Dial: deps.Peers.At, Command: n.initCommand, State: deps.State}
+	d := discovery.Deps{Logger: deps.Logger, Marker: n.marker, Dial: deps.Peers.At, Command: n.formatInitCommand, State: deps.State}
 	if cfg.Bucket != "" {
-		d.Recorded = n.readRecords
+		d.ListBucketClusters = n.listBucketClusters
 	}
 	if n.Discovery, err = discovery.New(n.cfg.Config, d); err != nil {
 		return nil, err
@@ -75,13 +75,13 @@ func IsMember(dir *datadir.Dir) bool { return !marker{dir}.Cluster().IsZero() }
 // BootstrapOrJoin blocks until the broker durably belongs to a cluster: that of its data directory, a new one, or one that it joins.
 func (n *Node) BootstrapOrJoin(ctx context.Context) (discovery.Outcome, error) {
 	if n.AwaitsInit() {
-		n.deps.Logger.WarnContext(ctx, "this broker belongs to no cluster: it waits for the command, as bootstrap, bootstrap_expect and join are all unset", "command", n.initCommand("", false))
+		n.deps.Logger.WarnContext(ctx, "this broker belongs to no cluster: it waits for the command, as bootstrap, bootstrap_expect and join are all unset", "command", n.formatInitCommand("", false))
 	}
-	out, err := n.Discovery.Settle(ctx)
+	out, err := n.Discovery.Discover(ctx)
 	if err != nil {
 		return out, fmt.Errorf("find the cluster: %w", err)
 	}
-	n.tellBeside(out.Beside)
+	n.warnOfOtherClusters(out.OtherClusters)
 	return out, nil
 }
 
@@ -89,7 +89,7 @@ func (n *Node) BootstrapOrJoin(ctx context.Context) (discovery.Outcome, error) {
 func (n *Node) DescribeProgress() string {
 	switch why := n.Discovery.Waits(); {
 	case n.AwaitsInit():
-		return "this broker belongs to no cluster: have it found one with `" + n.initCommand("", false) + "`"
+		return "this broker belongs to no cluster: have it found one with `" + n.formatInitCommand("", false) + "`"
 	case why == "":
 		return "this broker looks for its cluster"
 	default:
@@ -102,8 +102,8 @@ func (n *Node) AwaitsInit() bool {
 	return !n.cfg.Alone && n.cfg.Expect == 0 && len(n.cfg.Seeds) == 0 && n.marker.Cluster().IsZero()
 }
 
-// initCommand is the command that has the broker at an RPC address found a cluster, as it can be pasted where this one runs. No address: this broker.
-func (n *Node) initCommand(address string, ignoreUnreachable bool) string {
+// formatInitCommand is the command that has the broker at an RPC address found a cluster, as it can be pasted where this one runs. No address: this broker.
+func (n *Node) formatInitCommand(address string, ignoreUnreachable bool) string {
 	words := []string{"malachi", "cluster", "init"}
 	if n.cfg.MutualTLS != nil {
 		words = append(words, "--tls-cert", n.cfg.MutualTLS.Cert, "--tls-key", n.cfg.MutualTLS.Key, "--tls-ca", n.cfg.MutualTLS.CA)

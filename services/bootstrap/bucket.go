@@ -18,12 +18,12 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
-// lookPatience bounds one attempt to read the bucket before a bootstrap.
-const lookPatience = 10 * time.Second
+// bucketTimeout bounds one attempt to read the bucket before a bootstrap.
+const bucketTimeout = 10 * time.Second
 
-// readRecords lists the clusters that use the bucket. It writes nothing.
-func (n *Node) readRecords(ctx context.Context) (out []discovery.Record, err error) {
-	ctx, cancel := context.WithTimeout(ctx, lookPatience)
+// listBucketClusters lists the clusters that use the bucket. It writes nothing.
+func (n *Node) listBucketClusters(ctx context.Context) (out []discovery.BucketCluster, err error) {
+	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
 	bucket, err := OpenBucketReadOnly(ctx, n.cfg.Bucket)
 	if errors.Is(err, objectstore.ErrNoBucket) { // nobody has written to it
@@ -49,7 +49,7 @@ func (n *Node) readRecords(ctx context.Context) (out []discovery.Record, err err
 			return nil, err
 		}
 		brokers = slices.DeleteFunc(brokers, func(a string) bool { return onLoopback(a) != onLoopback(own) })
-		out = append(out, discovery.Record{Cluster: c, Brokers: brokers})
+		out = append(out, discovery.BucketCluster{Cluster: c, Brokers: brokers})
 	}
 	return out, nil
 }
@@ -73,8 +73,8 @@ func OpenBucketReadOnly(ctx context.Context, url string) (*bucketurl.Bucket, err
 	return b, err
 }
 
-// tellBeside names the clusters that the bucket holds beside the one that was founded: one of them may be what this broker has lost.
-func (n *Node) tellBeside(others []discovery.Record) {
+// warnOfOtherClusters names the clusters that the bucket holds beside the one that was founded: one of them may be what this broker has lost.
+func (n *Node) warnOfOtherClusters(others []discovery.BucketCluster) {
 	for _, r := range others {
 		n.deps.Logger.Warn("the bucket holds another cluster, of which no broker is found: its topics can be restored into this one", "cluster", r.Cluster.String(),
 			"command", fmt.Sprintf("malachi restore --from '%s' --cluster %s --plan", n.cfg.Bucket, r.Cluster))

@@ -32,7 +32,7 @@ func (m marker) Cluster() storage.ClusterID {
 }
 
 // Found draws an id and makes it durable.
-func (m marker) Found() (storage.ClusterID, error) {
+func (m marker) Bootstrap() (storage.ClusterID, error) {
 	var id storage.ClusterID
 	if _, err := rand.Read(id[:]); err != nil {
 		return id, err

@@ -21,7 +21,7 @@ import (
 // RaftReplicas reports on this broker's replicas of the Raft groups.
 type RaftReplicas interface {
 	Replica(ctx context.Context, group uint64, number uint32) (storage.Boot, error)
-	Numbers(context.Context, storage.BrokerID) (reconciler.Told, error)
+	Numbers(context.Context, storage.BrokerID) (reconciler.Assignment, error)
 }
 
 // RaftGroupServer implements intrav1connect.GroupServiceHandler, which is about Raft groups, not consumer groups.
@@ -57,7 +57,7 @@ func (n *Node) ProbeRaftReplica(ctx context.Context, id storage.BrokerID, group 
 	}
 	res, err := intrav1connect.NewGroupServiceClient(c).Replica(ctx, &intrav1.ReplicaRequest{Group: group, Number: number})
 	switch {
-	case unknownCall(err):
+	case isUnimplemented(err):
 		return 0, n.ProbeBroker(ctx, id)
 	case err != nil:
 		return 0, rpc.PeerCallError(ctx, id, err)
@@ -67,18 +67,18 @@ func (n *Node) ProbeRaftReplica(ctx context.Context, id storage.BrokerID, group 
 	return storage.Boot(res.GetBoot()), nil
 }
 
-// unknownCall reports whether a broker runs a build that does not know a call.
-func unknownCall(err error) bool {
+// isUnimplemented reports whether a broker runs a build that does not know a call.
+func isUnimplemented(err error) bool {
 	ce, ok := errors.AsType[*connect.Error](err)
 	return ok && ce.Code() == connect.CodeUnimplemented
 }
 
-// askPatience bounds a question to another broker; one that does not answer must not hold up who asks.
-const askPatience = time.Second
+// peerTimeout bounds a question to another broker; one that does not answer must not hold up who asks.
+const peerTimeout = time.Second
 
-// askAll calls f for every address at which a broker of the cluster may be found, all at once: those of the configuration, and those of all brokers that
+// callAllPeers calls f for every address at which a broker of the cluster may be found, all at once: those of the configuration, and those of all brokers that
 // this one ever heard of. It returns when all calls have.
-func (n *Node) askAll(ctx context.Context, patience time.Duration, f func(ctx context.Context, at string, c *connect.Client)) {
+func (n *Node) callAllPeers(ctx context.Context, patience time.Duration, f func(ctx context.Context, at string, c *connect.Client)) {
 	self := n.cfg.RPC
 	addresses := slices.Concat(n.cfg.Seeds, n.cfg.List, n.deps.KnownPeers())
 	slices.Sort(addresses)
@@ -93,8 +93,8 @@ func (n *Node) askAll(ctx context.Context, patience time.Duration, f func(ctx co
 	}
 }
 
-// hello is what a broker of this cluster says of itself; nil: another one listens there, or none.
-func (n *Node) hello(ctx context.Context, c *connect.Client) *intrav1.HelloResponse {
+// identifyPeer is what a broker of this cluster says of itself; nil: another one listens there, or none.
+func (n *Node) identifyPeer(ctx context.Context, c *connect.Client) *intrav1.HelloResponse {
 	cluster := n.marker.Cluster()
 	hello, err := intrav1connect.NewClusterServiceClient(c).Hello(ctx, &intrav1.HelloRequest{Broker: uint64(n.cfg.Self)})
 	if err != nil || !bytes.Equal(hello.GetClusterId(), cluster[:]) {
@@ -104,11 +104,11 @@ func (n *Node) hello(ctx context.Context, c *connect.Client) *intrav1.HelloRespo
 }
 
 // FetchReplicaNumbers asks all other brokers under which numbers this one takes part in the metadata's groups. The highest count: a number never falls.
-func (n *Node) FetchReplicaNumbers(ctx context.Context) (reconciler.Told, error) {
+func (n *Node) FetchReplicaNumbers(ctx context.Context) (reconciler.Assignment, error) {
 	var mu sync.Mutex // of what follows
-	told, answers := reconciler.Told{Numbers: map[uint64]uint32{}}, 0
-	n.askAll(ctx, askPatience, func(ctx context.Context, _ string, c *connect.Client) {
-		if h := n.hello(ctx, c); h == nil || storage.BrokerID(h.GetBroker()) == n.cfg.Self {
+	told, answers := reconciler.Assignment{Numbers: map[uint64]uint32{}}, 0
+	n.callAllPeers(ctx, peerTimeout, func(ctx context.Context, _ string, c *connect.Client) {
+		if h := n.identifyPeer(ctx, c); h == nil || storage.BrokerID(h.GetBroker()) == n.cfg.Self {
 			return
 		}
 		res, err := intrav1connect.NewGroupServiceClient(c).Numbers(ctx, &intrav1.NumbersRequest{Broker: uint64(n.cfg.Self)})

@@ -8,9 +8,9 @@ import (
 	"strings"
 )
 
-// plain are addresses as a broker tells its own: without the spaces, empty places and capitals that people type, and with IP addresses in their
+// normalizeAddresses are addresses as a broker tells its own: without the spaces, empty places and capitals that people type, and with IP addresses in their
 // shortest form.
-func plain(addresses []string) (out []string) {
+func normalizeAddresses(addresses []string) (out []string) {
 	for _, a := range addresses {
 		a = strings.ToLower(strings.TrimSpace(a))
 		if ip, err := netip.ParseAddrPort(a); err == nil {
@@ -23,8 +23,8 @@ func plain(addresses []string) (out []string) {
 	return out
 }
 
-// once leaves out what stands there before.
-func once(in []string) (out []string) {
+// removeDuplicates leaves out what stands there before.
+func removeDuplicates(in []string) (out []string) {
 	for _, a := range in {
 		if !slices.Contains(out, a) {
 			out = append(out, a)
@@ -46,8 +46,8 @@ func isHost(h string) bool {
 	return err == nil || h != "" && !strings.ContainsAny(h, ":/@?#[]\"',;= \t")
 }
 
-// meant is the address that somebody means who has written a URL, or has left out the port or the host.
-func meant(s, port string) (host, address string) {
+// suggestAddress is the address that somebody means who has written a URL, or has left out the port or the host.
+func suggestAddress(s, port string) (host, address string) {
 	if _, rest, ok := strings.Cut(s, "://"); ok {
 		s = rest
 	}

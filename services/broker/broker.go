@@ -71,7 +71,7 @@ type Broker struct {
 	ops          *ops.Server
 	tier         *tier.Service
 	node         *bootstrap.Node
-	met          discovery.Outcome // how this start came to its cluster
+	joined       discovery.Outcome // how this start came to its cluster
 	members      *membership.Membership
 	presence     *membership.Presence // who is there, for whatever decides by it
 	meta         membership.Meta      // what this broker tells of itself
@@ -80,7 +80,7 @@ type Broker struct {
 	groups       *groups.Service
 	telemetry    *telemetry.Telemetry
 	net          network
-	front        front
+	frontend     frontend
 
 	// What must run before Run does: the port for other brokers, and the gossip.
 	background     *errgroup.Group
@@ -90,10 +90,10 @@ type Broker struct {
 	closing chan struct{} // closed when the drain begins
 	clock   *clock.Guard
 
-	again     chan struct{} // closed by startAgain
-	againOnce sync.Once
-	ready     atomic.Bool
-	raftFull  atomic.Bool // the disk of the Raft log is full
+	restart     chan struct{} // closed by requestRestart
+	restartOnce sync.Once
+	ready       atomic.Bool
+	raftFull    atomic.Bool // the disk of the Raft log is full
 }
 
 // Open recovers the node and leaves it ready to Run. Errors: storage.ErrFolderRefused and storage.ErrNewerFormat (exit 78), storage.ErrInvalid
@@ -102,11 +102,11 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Broker, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	return openOn(cfg, func() (*Broker, error) { return open(ctx, cfg, log) })
+	return retryOnPortConflict(cfg, func() (*Broker, error) { return open(ctx, cfg, log) })
 }
 
-// openOn calls open again if it has met a port in use, and may choose another one.
-func openOn(cfg Config, open func() (*Broker, error)) (*Broker, error) {
+// retryOnPortConflict calls open again if it has met a port in use, and may choose another one.
+func retryOnPortConflict(cfg Config, open func() (*Broker, error)) (*Broker, error) {
 	for try := 1; ; try++ {
 		b, err := open()
 		if try == openTries || !errors.Is(err, ErrPortInUse) || !strings.HasSuffix(cfg.Raft, ":0") && !strings.HasSuffix(cfg.Gossip, ":0") {
@@ -120,7 +120,7 @@ const openTries = 3
 
 func open(ctx context.Context, cfg Config, log *slog.Logger) (_ *Broker, err error) {
 	lines := telemetry.NewLog(log.Handler())
-	b := &Broker{cfg: cfg.WithDefaults(), log: slog.New(rpc.RequestLog(lines)), closing: make(chan struct{}), again: make(chan struct{})}
+	b := &Broker{cfg: cfg.WithDefaults(), log: slog.New(rpc.RequestLog(lines)), closing: make(chan struct{}), restart: make(chan struct{})}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, b.close())
@@ -132,42 +132,42 @@ func open(ctx context.Context, cfg Config, log *slog.Logger) (_ *Broker, err err
 	if err := b.net.open(b.transportDeps()); err != nil { // first: a port in use must not cost a boot
 		return nil, err
 	}
-	if b.telemetry, err = telemetry.New(telemetry.Config{Version: b.cfg.Version, Instance: b.net.advertised(b.OpsAddr()), Log: lines}, b.log); err != nil {
+	if b.telemetry, err = telemetry.New(telemetry.Config{Version: b.cfg.Version, Instance: b.net.advertisedAddress(b.OpsAddr()), Log: lines}, b.log); err != nil {
 		return nil, err
 	}
-	b.ops = ops.New(ops.Config{Profiling: b.cfg.Profiling}, ops.Deps{Metrics: b.telemetry.Handler(), Starting: b.starting, Logger: b.log})
-	b.openFront()
+	b.ops = ops.New(ops.Config{Profiling: b.cfg.Profiling}, ops.Deps{Metrics: b.telemetry.Handler(), Starting: b.checkStarted, Logger: b.log})
+	b.startFrontend()
 	if err := b.telemetry.ObserveReady(func() bool { return b.ops.ReadyForReads() == nil }); err != nil {
 		return nil, err
 	}
-	b.at("the data folder is being recovered")
-	if err := b.openFolder(); err != nil {
-		return nil, fmt.Errorf("data folder %s: %w", b.cfg.Data, b.noRoom(err))
+	b.setStartupStep("the data folder is being recovered")
+	if err := b.openDataDir(); err != nil {
+		return nil, fmt.Errorf("data folder %s: %w", b.cfg.Data, b.explainDiskFull(err))
 	}
-	for _, step := range []func(context.Context) error{b.bootstrapOrJoin, b.openControlPlane, b.compose} {
+	for _, step := range []func(context.Context) error{b.bootstrapOrJoin, b.openControlPlane, b.wireServices} {
 		if err := step(ctx); err != nil {
-			return nil, b.noRoom(err)
+			return nil, b.explainDiskFull(err)
 		}
 	}
-	b.net.registered(b)
+	b.net.servePeerServices(b)
 	b.attachOps()
 	b.serveAPI()
 	return b, nil
 }
 
-// noRoom says of a start that a full disk has ended what to do.
-func (b *Broker) noRoom(err error) error {
+// explainDiskFull says of a start that a full disk has ended what to do.
+func (b *Broker) explainDiskFull(err error) error {
 	if !errors.Is(err, vfs.ErrNoSpace) && !errors.Is(err, syscall.ENOSPC) {
 		return err
 	}
 	if b.dir == nil || !b.dir.Marker().Journal {
-		return fmt.Errorf("%w: not even a first start fits on it: %s; make room and start again (%w)", storage.ErrDiskFull, b.cfg.roomText(), err)
+		return fmt.Errorf("%w: not even a first start fits on it: %s; make room and start again (%w)", storage.ErrDiskFull, b.cfg.describeInitialSpace(), err)
 	}
 	return fmt.Errorf("%w: not even a start fits on it: free or add some 16 MiB and start again; nothing is lost (%w)", storage.ErrDiskFull, err)
 }
 
-// openFolder locks the data directory, recovers the store and raises the boot.
-func (b *Broker) openFolder() (err error) {
+// openDataDir locks the data directory, recovers the store and raises the boot.
+func (b *Broker) openDataDir() (err error) {
 	if err := os.MkdirAll(b.cfg.Data, 0o750); err != nil { // not a folder, or not ours to write
 		return fmt.Errorf("%w: %w", storage.ErrFolderRefused, err)
 	}
@@ -192,7 +192,7 @@ func (b *Broker) openFolder() (err error) {
 		Journal:     journal.Config{FileBytes: b.cfg.JournalFileBytes, MaxBytes: b.cfg.JournalMaxBytes},
 		DiskReserve: b.cfg.DiskReserve,
 		MustExist:   m.Journal,
-	}, rangelog.Deps{FS: b.fs, Logger: b.log, NewJournalID: jid, OnFound: b.prove, OnFailed: b.storageFailed, OnBarrier: b.telemetry.Barrier})
+	}, rangelog.Deps{FS: b.fs, Logger: b.log, NewJournalID: jid, OnFound: b.saveJournalProof, OnFailed: b.saveStorageFailure, OnBarrier: b.telemetry.Barrier})
 	if err != nil {
 		return err
 	}
@@ -208,8 +208,8 @@ func (b *Broker) openFolder() (err error) {
 	return err
 }
 
-// prove notes what the journal held before this start wrote anything. After a start that was not registered it can only fall.
-func (b *Broker) prove(last uint64) error {
+// saveJournalProof notes what the journal held before this start wrote anything. After a start that was not registered it can only fall.
+func (b *Broker) saveJournalProof(last uint64) error {
 	_, err := b.dir.Update(func(m *datadir.Marker) {
 		if m.Registered {
 			m.Proof = last
@@ -219,27 +219,27 @@ func (b *Broker) prove(last uint64) error {
 	return err
 }
 
-// storageFailed keeps the failure in the marker, if that can still be written.
-func (b *Broker) storageFailed(cause error) {
+// saveStorageFailure keeps the failure in the marker, if that can still be written.
+func (b *Broker) saveStorageFailure(cause error) {
 	if _, err := b.dir.Update(func(m *datadir.Marker) { m.StorageFailed = cause.Error() }); err != nil {
 		b.log.Error("the storage failure could not be recorded", "error", err)
 	}
 }
 
-// ErrStartAgain: the broker has ended so that it is opened again in the same process, on the same folder and addresses. It was told to recover a
+// ErrRestart: the broker has ended so that it is opened again in the same process, on the same folder and addresses. It was told to recover a
 // folder whose storage had failed, or was away for so long that it must join anew.
-var ErrStartAgain = errors.New("the broker starts again")
+var ErrRestart = errors.New("the broker starts again")
 
-// startAgain makes Run end with ErrStartAgain.
-func (b *Broker) startAgain() { b.againOnce.Do(func() { close(b.again) }) }
+// requestRestart makes Run end with ErrRestart.
+func (b *Broker) requestRestart() { b.restartOnce.Do(func() { close(b.restart) }) }
 
-// compose wires the parts together.
-func (b *Broker) compose(context.Context) error {
+// wireServices wires the parts together.
+func (b *Broker) wireServices(context.Context) error {
 	b.tier = b.newTier()
 	b.replicas = replica.New(replica.Config{Self: b.self, Boot: b.boot, ProducerExpiry: b.cfg.ProducerExpiry}, replica.Deps{
 		Store: b.store, Logger: b.log, Peers: b.net.peers, StillOpen: b.stillOpen,
-		AskPass:         func(id storage.SegmentID, why replication.Reason) { b.coord.AskPass(id, why) },
-		StartAgain:      b.startAgain,
+		RequestSeal:     func(id storage.SegmentID, why replication.Reason) { b.coord.RequestSeal(id, why) },
+		Restart:         b.requestRestart,
 		Committed:       b.telemetry.Committed,
 		SegmentMaxBytes: b.segmentMaxBytes,
 		Topic:           b.cp.Await,
@@ -251,56 +251,56 @@ func (b *Broker) compose(context.Context) error {
 		Self: b.self, Store: b.store, Objects: b.tier.Buckets, Logger: b.log, Peer: func(id storage.BrokerID) (heal.Peer, error) { return wire.NewRemote(b.net.peers, id) },
 	})
 	b.coord = coordinator.New(coordinator.Config{Self: b.self, Boot: b.boot, EagerHeads: b.cfg.EagerHeads, SplitAfter: b.cfg.SplitAfter}, coordinator.Deps{
-		ControlPlane: b.cp, Brokers: b.brokers, Peers: b.net.peers, Local: b.replicas, Store: b.store, Logger: b.log,
-		Replicas:           func(id storage.BrokerID) coordinator.Replicas { return b.way(id) },
+		ControlPlane: b.cp, Brokers: b.listPlacementBrokers, Peers: b.net.peers, Local: b.replicas, Store: b.store, Logger: b.log,
+		Replicas:           func(id storage.BrokerID) coordinator.Replicas { return b.replicaClientOf(id) },
 		BeforeTopicRemoval: b.tier.Manifests.Farewell,
 	})
 	b.repair = repair.New(repair.Config{Self: b.self, Boot: b.boot}, repair.Deps{
-		ControlPlane: b.cp, Coordinator: b.coord, Brokers: b.brokers, Absent: b.absent, Peers: b.net.peers,
+		ControlPlane: b.cp, Coordinator: b.coord, Brokers: b.listPlacementBrokers, Absent: b.offlineFor, Peers: b.net.peers,
 		Copies: b.copies, Local: b.replicas, Store: b.store, Logger: b.log, CheckObject: b.tier.Audit.Spares,
-		Replicas: func(id storage.BrokerID) repair.Replicas { return b.way(id) },
+		Replicas: func(id storage.BrokerID) repair.Replicas { return b.replicaClientOf(id) },
 	})
 	b.router = router.New(router.Config{Self: b.self, Boot: b.boot}, router.Deps{
-		Local: b.replicas, Store: b.store, Peers: b.net.peers, Cold: b.tier.Buckets, Impaired: b.isImpaired, Damaged: b.repair.Upkeep.Damaged, AskPass: b.coord.AskPass,
+		Local: b.replicas, Store: b.store, Peers: b.net.peers, Cold: b.tier.Buckets, Impaired: b.isImpaired, Damaged: b.repair.Upkeep.Damaged, RequestSeal: b.coord.RequestSeal,
 	})
 	traceWrite, traceRead := b.telemetry.Traces()
 	pages := fetch.New(fetch.Deps{
-		Self: b.self, Topics: b.cp, Replicas: b.router, API: b.apiOf, Servers: b.servers, Blocked: b.coord.Blocked, Closing: b.closing, Observe: b.telemetry.Fetched, Trace: traceRead,
+		Self: b.self, Topics: b.cp, Replicas: b.router, API: b.apiURLOf, Servers: b.listAPIURLs, Blocked: b.coord.Blocked, Closing: b.closing, Observe: b.telemetry.Fetched, Trace: traceRead,
 	})
 	b.groups = groups.New(groups.Deps{Records: b.cp, Fetch: pages, Logger: b.log})
 	b.decommission = decommission.New(decommission.Deps{
-		Self: b.self, ControlPlane: b.cp, Brokers: b.brokers, Forget: b.members.Forget, Logger: b.log,
+		Self: b.self, ControlPlane: b.cp, Brokers: b.listPlacementBrokers, Forget: b.members.Forget, Logger: b.log,
 	})
 	view := b.newClusterView()
 	b.services = rpc.Services{
-		Produce: produce.New(produce.Deps{Self: b.self, Topics: b.cp, Heads: b.coord, Router: b.router, API: b.apiOf, Servers: b.servers, Observe: b.telemetry.Produced, Trace: traceWrite}),
+		Produce: produce.New(produce.Deps{Self: b.self, Topics: b.cp, Heads: b.coord, Router: b.router, API: b.apiURLOf, Servers: b.listAPIURLs, Observe: b.telemetry.Produced, Trace: traceWrite}),
 		Fetch:   pages,
 		Group:   b.groups,
 		Admin: admin.New(admin.Deps{
-			ControlPlane: b.cp, Cluster: b.cp, Peers: view, Local: view, Tier: b.tier, Restore: b.tier.Restore, Sweep: b.tier.Sweep.Buckets, Plan: b.plan, Version: b.cfg.Version,
-			Buckets: b.cfg.buckets(),
+			ControlPlane: b.cp, Cluster: b.cp, Peers: view, Local: view, Tier: b.tier, Restore: b.tier.Restore, Sweep: b.tier.Sweep.Buckets, Plan: b.previewTiering, Version: b.cfg.Version,
+			Buckets: b.cfg.allowedBuckets(),
 		}),
 	}
 	b.services = b.health.Gate(b.services, b.checkQuorum)
 	return b.telemetry.Observe(telemetry.Gauges{
-		Journal: b.store.Stats, StorageFailed: func() bool { return b.store.Failed() != nil }, DiskFull: b.anyFull,
-		Disk: b.disk, DiskReserve: b.store.CheckSpace, Serving: func() int { return len(b.replicas.Serving()) }, Topics: func() int { return coordinated(b.cp.Status().Vnodes) },
-		Leaderless: func() int { return b.cp.Status().Unled },
+		Journal: b.store.Stats, StorageFailed: func() bool { return b.store.Failed() != nil }, DiskFull: b.isAnyDiskFull,
+		Disk: b.readDiskSpace, DiskReserve: b.store.CheckSpace, Serving: func() int { return len(b.replicas.Serving()) }, Topics: func() int { return countCoordinatedTopics(b.cp.Status().Vnodes) },
+		Leaderless: func() int { return b.cp.Status().Leaderless },
 		Tier: func() telemetry.Tier {
 			st := b.tier.Status()
 			return telemetry.Tier{WaitingBytes: st.Bytes, StoredBytes: st.TieredBytes, Oldest: st.Oldest, Missing: st.Missing, Trusted: st.Clock == ""}
 		},
-		Short:           func() (int, int64) { s := b.repair.Shortage(true); return s.Segments + s.Open, s.Missing },
+		Short:           func() (int, int64) { s := b.repair.CountUnderReplicated(true); return s.Segments + s.Open, s.Missing },
 		Blocked:         func() int { return len(b.coord.AllBlocked()) },
 		Lags:            b.replicas.Lags,
 		Groups:          b.groupLags,
 		TopicName:       b.topicName,
-		CertificateEnds: b.net.certificateEnds(),
+		CertificateEnds: b.net.certificateExpiry(),
 	})
 }
 
-// apiOf is the base URL of a broker's API, or nothing if it is not known.
-func (b *Broker) apiOf(id storage.BrokerID) string {
+// apiURLOf is the base URL of a broker's API, or nothing if it is not known.
+func (b *Broker) apiURLOf(id storage.BrokerID) string {
 	rec, ok := b.cp.CachedState().Broker(id)
 	if !ok || rec.Addresses["api"] == "" {
 		return ""
@@ -308,11 +308,11 @@ func (b *Broker) apiOf(id storage.BrokerID) string {
 	return b.net.scheme() + "://" + rec.Addresses["api"]
 }
 
-// servers are the base URLs of all brokers' APIs. Those of brokers that seem to be away come last.
-func (b *Broker) servers() []string {
+// listAPIURLs are the base URLs of all brokers' APIs. Those of brokers that seem to be away come last.
+func (b *Broker) listAPIURLs() []string {
 	var there, away []string
 	for _, r := range b.cp.CachedState().Brokers {
-		switch url := b.apiOf(r.ID); {
+		switch url := b.apiURLOf(r.ID); {
 		case url == "":
 		case b.isImpaired(r.ID):
 			away = append(away, url)
@@ -342,8 +342,8 @@ type replicaClient interface {
 	repair.Replicas
 }
 
-// way is the path to a broker's replicas, or nil if no address of it is known.
-func (b *Broker) way(id storage.BrokerID) replicaClient {
+// replicaClientOf is the path to a broker's replicas, or nil if no address of it is known.
+func (b *Broker) replicaClientOf(id storage.BrokerID) replicaClient {
 	if id == b.self {
 		return b.replicas
 	}
@@ -376,7 +376,7 @@ func (b *Broker) SameAddresses(cfg Config) Config {
 // URLs are the base URLs under which others reach the API and operations ports.
 func (b *Broker) URLs() (api, ops string) {
 	s := b.net.scheme() + "://"
-	return s + b.net.advertised(b.APIAddr()), s + b.net.advertised(b.OpsAddr())
+	return s + b.net.advertisedAddress(b.APIAddr()), s + b.net.advertisedAddress(b.OpsAddr())
 }
 
 // close releases what Open has taken, in reverse order.
@@ -389,7 +389,7 @@ func (b *Broker) close() error {
 	if b.cp != nil {
 		errs = append(errs, b.cp.Close())
 	}
-	errs = append(errs, b.front.close()...)
+	errs = append(errs, b.frontend.close()...)
 	errs = append(errs, b.net.close()...)
 	errs = append(errs, b.background.Wait())
 	if b.store != nil {

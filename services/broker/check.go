@@ -24,15 +24,15 @@ func (c Config) Check(ctx context.Context) error {
 		return err
 	}
 	c = c.WithDefaults()
-	member, err := c.checkFolder()
+	member, err := c.checkDataDir()
 	if err == nil {
 		err = c.checkRaftDir(member)
 	}
 	return errors.Join(transport.Check(c.TLS, c.Host(), c.BrokerNames, c.GossipKeys), err, c.checkAddresses(ctx, member))
 }
 
-// checkFolder looks at the data folder. member: it belongs to a cluster already.
-func (c Config) checkFolder() (member bool, err error) {
+// checkDataDir looks at the data folder. member: it belongs to a cluster already.
+func (c Config) checkDataDir() (member bool, err error) {
 	refused := func(err error) error {
 		return fmt.Errorf("data folder %s: %w: %w", c.Data, storage.ErrFolderRefused, err)
 	}
@@ -58,8 +58,8 @@ func (c Config) checkFolder() (member bool, err error) {
 			return false, fmt.Errorf("data folder %s: %w", c.Data, err)
 		}
 	}
-	if free, _, err := fs.Space("."); err == nil && !m.Journal && free < c.firstRoom() {
-		return false, fmt.Errorf("data folder %s: %w: %d MiB are free; %s", c.Data, storage.ErrDiskFull, free>>20, c.roomText())
+	if free, _, err := fs.Space("."); err == nil && !m.Journal && free < c.initialDiskBytes() {
+		return false, fmt.Errorf("data folder %s: %w: %d MiB are free; %s", c.Data, storage.ErrDiskFull, free>>20, c.describeInitialSpace())
 	}
 	return m.Cluster != "", nil
 }
@@ -70,7 +70,7 @@ func (c Config) checkRaftDir(member bool) error {
 	if member {
 		return nil
 	}
-	of, err := controlplane.Holder(c.raftDir())
+	of, err := controlplane.ReadDirOwner(c.raftDir())
 	if err == nil && of != "" {
 		err = fmt.Errorf("it holds the metadata of %.80q, and the data folder %s is a new one: correct the paths, or empty both", of, c.Data)
 	}
@@ -80,14 +80,14 @@ func (c Config) checkRaftDir(member bool) error {
 	return nil
 }
 
-// firstRoom is how many bytes a new data folder takes: two files of the journal, and the metadata.
-func (c Config) firstRoom() uint64 { return 2*uint64(c.journalFile()) + 16<<20 }
+// initialDiskBytes is how many bytes a new data folder takes: two files of the journal, and the metadata.
+func (c Config) initialDiskBytes() uint64 { return 2*uint64(c.journalFileBytes()) + 16<<20 }
 
-func (c Config) roomText() string {
-	return fmt.Sprintf("a new data folder takes %d MiB, most of it for two files of %d MiB (journal_file_bytes, which can be 16MiB)", c.firstRoom()>>20, c.journalFile()>>20)
+func (c Config) describeInitialSpace() string {
+	return fmt.Sprintf("a new data folder takes %d MiB, most of it for two files of %d MiB (journal_file_bytes, which can be 16MiB)", c.initialDiskBytes()>>20, c.journalFileBytes()>>20)
 }
 
-func (c Config) journalFile() int64 { return cmp.Or(c.JournalFileBytes, 64<<20) }
+func (c Config) journalFileBytes() int64 { return cmp.Or(c.JournalFileBytes, 64<<20) }
 
 // checkAddresses sees whether this machine has the addresses that are listened on, and whether the founders name this broker.
 func (c Config) checkAddresses(ctx context.Context, member bool) error {

@@ -118,7 +118,7 @@ func (f onWrite) Write(b []byte) (int, error) {
 // TestRoomOfAFirstStart: a disk that is too small is told what a new folder takes, not what a restart does.
 func TestRoomOfAFirstStart(t *testing.T) {
 	for size, want := range map[int64]string{0: "takes 144 MiB", 16 << 20: "takes 48 MiB"} {
-		err := (&Broker{cfg: Config{JournalFileBytes: size}}).noRoom(syscall.ENOSPC)
+		err := (&Broker{cfg: Config{JournalFileBytes: size}}).explainDiskFull(syscall.ENOSPC)
 		if !errors.Is(err, storage.ErrDiskFull) || !strings.Contains(err.Error(), want) {
 			t.Errorf("journal_file_bytes %d: %v, want %q", size, err, want)
 		}

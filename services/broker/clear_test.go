@@ -94,7 +94,7 @@ func TestClearFailed(t *testing.T) {
 	if _, err := c.Admin().ClearFailed(t.Context(), order); err != nil {
 		t.Fatal(err)
 	}
-	if err := <-done; !errors.Is(err, broker.ErrStartAgain) {
+	if err := <-done; !errors.Is(err, broker.ErrRestart) {
 		t.Fatalf("the run ended with %v", err)
 	}
 	again, err := broker.Open(t.Context(), b.SameAddresses(cfg), slog.New(slog.DiscardHandler))

@@ -112,9 +112,9 @@ func (c Config) WithDefaults() Config {
 		c.Advertise = ip.String()
 	}
 	if c.Advertise == "" && c.TLS.CA != "" {
-		c.Advertise = c.listensOn()
+		c.Advertise = c.commonListenHost()
 	}
-	c.Founders, c.Join = plain(c.Founders), once(plain(c.Join))
+	c.Founders, c.Join = normalizeAddresses(c.Founders), removeDuplicates(normalizeAddresses(c.Join))
 	if c.ElectionTimeout == 0 {
 		c.ElectionTimeout = time.Second
 	}
@@ -130,8 +130,8 @@ func (c Config) WithDefaults() Config {
 	return c
 }
 
-// listensOn is the name, if it is one, of the host that all ports are on. Certificates are for names: others must hear that one, and not the address that it has.
-func (c Config) listensOn() (name string) {
+// commonListenHost is the name, if it is one, of the host that all ports are on. Certificates are for names: others must hear that one, and not the address that it has.
+func (c Config) commonListenHost() (name string) {
 	for _, addr := range []string{c.API, c.Ops, c.RPC, c.Raft, c.Gossip} {
 		host, _, err := net.SplitHostPort(addr)
 		if _, ip := netip.ParseAddr(host); err != nil || ip == nil || name != "" && host != name {
@@ -142,16 +142,16 @@ func (c Config) listensOn() (name string) {
 	return strings.ToLower(name)
 }
 
-// buckets are those that callers may name.
-func (c Config) buckets() admin.Buckets {
+// allowedBuckets are those that callers may name.
+func (c Config) allowedBuckets() admin.Buckets {
 	if len(c.AllowedBuckets) == 0 || c.Bucket == "" {
 		return c.AllowedBuckets
 	}
 	return append(slices.Clone(c.AllowedBuckets), c.Bucket)
 }
 
-// hosts are the names that requests to a listener may be for.
-func (c Config) hosts(listen string) rpc.Hosts {
+// allowedHosts are the names that requests to a listener may be for.
+func (c Config) allowedHosts(listen string) rpc.Hosts {
 	return rpc.HostsOf(listen, c.Advertise, c.AllowedHosts)
 }
 
@@ -204,7 +204,7 @@ func (c Config) Validate() error {
 	for _, text := range root.SegmentFaults(cmp.Or(uint64(c.SegmentMaxBytes), root.DefaultSegmentMaxBytes), cmp.Or(c.SegmentMaxAge, root.DefaultSegmentMaxAge)) {
 		fault("%s", text) // the policy "default" would be refused at the founding
 	}
-	file, all := c.journalFile(), cmp.Or(c.JournalMaxBytes, 1<<30)
+	file, all := c.journalFileBytes(), cmp.Or(c.JournalMaxBytes, 1<<30)
 	if file < 16<<20 || file > 1<<30 || file%4096 != 0 {
 		fault("journal_file_bytes %d: want 16 MiB, so that the largest batch fits, to 1 GiB, in whole blocks of 4 KiB", file)
 	}
@@ -218,7 +218,7 @@ func (c Config) Validate() error {
 // it. Empty: not known.
 func (c Config) Host() string {
 	c = c.WithDefaults()
-	if transport.IsLoopback(c.Advertise) && c.Advertise == c.listensOn() { // a broker alone is called by nobody
+	if transport.IsLoopback(c.Advertise) && c.Advertise == c.commonListenHost() { // a broker alone is called by nobody
 		return ""
 	}
 	if c.Advertise != "" || c.TLS.CA == "" {
@@ -240,7 +240,7 @@ func (c Config) validateNetwork() (faults []error) {
 	if (c.TLS.Cert == "") != (c.TLS.Key == "") || c.TLS.CA != "" && c.TLS.Cert == "" {
 		fault("tls_cert, tls_key and tls_ca: a certificate needs its key, and authorities are of use only beside them")
 	}
-	if host, _ := meant(c.Advertise, ""); c.Advertise != "" && !isHost(c.Advertise) {
+	if host, _ := suggestAddress(c.Advertise, ""); c.Advertise != "" && !isHost(c.Advertise) {
 		fault("advertise %q: want a host alone, without scheme and port, such as %s", c.Advertise, host)
 	} else if ip := net.ParseIP(c.Advertise); ip != nil && ip.IsUnspecified() {
 		fault("advertise %q is no address that others can call: name the host, or its own address", c.Advertise)
@@ -252,7 +252,7 @@ func (c Config) validateNetwork() (faults []error) {
 	}{{"api", c.API, secure}, {"ops", c.Ops, secure}, {"rpc", c.RPC, mutual}, {"raft", c.Raft, mutual}, {"gossip", c.Gossip, c.GossipKeys != ""}} {
 		host, port, err := net.SplitHostPort(a.addr)
 		if err != nil {
-			_, address := meant(a.addr, strconv.Itoa(4040+i)) // the default
+			_, address := suggestAddress(a.addr, strconv.Itoa(4040+i)) // the default
 			fault("%s %q: want host:port, such as %s", a.name, a.addr, address)
 			continue
 		}
@@ -273,11 +273,11 @@ func (c Config) validateNetwork() (faults []error) {
 		}
 		ports[port] = a.name
 	}
-	return append(faults, c.validateFounding()...)
+	return append(faults, c.validateBootstrap()...)
 }
 
-// validateFounding looks at what brings an empty directory into a cluster.
-func (c Config) validateFounding() (faults []error) {
+// validateBootstrap looks at what brings an empty directory into a cluster.
+func (c Config) validateBootstrap() (faults []error) {
 	fault := func(format string, args ...any) {
 		faults = append(faults, fmt.Errorf(format+": %w", append(args, storage.ErrInvalid)...))
 	}
@@ -290,7 +290,7 @@ func (c Config) validateFounding() (faults []error) {
 		of   []string
 	}{{"founders", c.Founders}, {"join", c.Join}} {
 		for _, a := range l.of {
-			if host, address := meant(a, rpcPort); !isAddress(a) && isHost(host) {
+			if host, address := suggestAddress(a, rpcPort); !isAddress(a) && isHost(host) {
 				fault("%s %q: want the rpc address of a broker, host:port, such as %s", l.name, a, address)
 			} else if !isAddress(a) {
 				fault("%s %q: want the rpc address of a broker, host:port", l.name, a)

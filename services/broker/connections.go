@@ -11,35 +11,35 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// mostConnections is how many clients may be connected at a time: half of what the process may open. The rest is for files and for other brokers.
-func mostConnections() int64 { return int64(vfs.Descriptors() / 2) }
+// maxConnections is how many clients may be connected at a time: half of what the process may open. The rest is for files and for other brokers.
+func maxConnections() int64 { return int64(vfs.Descriptors() / 2) }
 
-// bounded is a listener for clients. A connection beyond its bound is closed at once, so that the client tries another broker and does not wait.
-type bounded struct {
+// limitedListener is a listener for clients. A connection beyond its bound is closed at once, so that the client tries another broker and does not wait.
+type limitedListener struct {
 	net.Listener
-	most int64
-	idle *idleConnections // if not nil, one of these is closed to make room
-	log  *slog.Logger
+	limit int64
+	idle  *idleConnections // if not nil, one of these is closed to make room
+	log   *slog.Logger
 
-	open atomic.Int64
-	told atomic.Int64 // when it was last told of, in Unix nanoseconds
+	open     atomic.Int64
+	warnedAt atomic.Int64 // when it was last told of, in Unix nanoseconds
 }
 
 // Accept implements net.Listener.
-func (l *bounded) Accept() (net.Conn, error) {
+func (l *limitedListener) Accept() (net.Conn, error) {
 	for {
 		c, err := l.Listener.Accept()
 		if err != nil {
 			return nil, err
 		}
-		if l.open.Add(1) <= l.most || l.idle != nil && l.idle.closeOldest() {
-			return &boundedConn{Conn: c, of: l}, nil
+		if l.open.Add(1) <= l.limit || l.idle != nil && l.idle.closeOldest() {
+			return &limitedConn{Conn: c, of: l}, nil
 		}
 		l.open.Add(-1)
 		_ = c.Close() // nothing was said on it
-		if now := time.Now().UnixNano(); now-l.told.Load() > int64(time.Minute) {
-			l.told.Store(now)
-			l.log.Warn("too many connections; new ones are closed: raise the limit of open files, see `malachi doctor limits`", "connections", l.most)
+		if now := time.Now().UnixNano(); now-l.warnedAt.Load() > int64(time.Minute) {
+			l.warnedAt.Store(now)
+			l.log.Warn("too many connections; new ones are closed: raise the limit of open files, see `malachi doctor limits`", "connections", l.limit)
 		}
 	}
 }
@@ -83,14 +83,14 @@ func (i *idleConnections) closeOldest() bool {
 	return true
 }
 
-type boundedConn struct {
+type limitedConn struct {
 	net.Conn
-	of   *bounded
+	of   *limitedListener
 	once sync.Once
 }
 
 // CloseWrite ends what is sent.
-func (c *boundedConn) CloseWrite() error {
+func (c *limitedConn) CloseWrite() error {
 	if w, ok := c.Conn.(interface{ CloseWrite() error }); ok {
 		return w.CloseWrite()
 	}
@@ -98,7 +98,7 @@ func (c *boundedConn) CloseWrite() error {
 }
 
 // Close implements net.Conn.
-func (c *boundedConn) Close() error {
+func (c *limitedConn) Close() error {
 	c.once.Do(func() { c.of.open.Add(-1) })
 	return c.Conn.Close()
 }

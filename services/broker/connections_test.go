@@ -18,7 +18,7 @@ func TestConnectionsAreBounded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	l := &bounded{Listener: raw, most: 2, log: slog.New(slog.DiscardHandler)}
+	l := &limitedListener{Listener: raw, limit: 2, log: slog.New(slog.DiscardHandler)}
 	defer func() { _ = l.Close() }()
 	taken := make(chan net.Conn)
 	go func() {
@@ -68,7 +68,7 @@ func TestIdleConnectionsMakeRoomForProbes(t *testing.T) {
 	var idle idleConnections
 	idled := make(chan struct{}, 1)
 	server := httptest.NewUnstartedServer(http.NotFoundHandler())
-	listener := &bounded{Listener: server.Listener, most: 2, idle: &idle, log: slog.New(slog.DiscardHandler)}
+	listener := &limitedListener{Listener: server.Listener, limit: 2, idle: &idle, log: slog.New(slog.DiscardHandler)}
 	server.Listener = listener
 	server.Config.ConnState = func(c net.Conn, state http.ConnState) {
 		if idle.track(c, state); state == http.StateIdle {

@@ -66,7 +66,7 @@ func (b *Broker) listLivePeers() []storage.BrokerID {
 	return slices.DeleteFunc(b.listPeers(), b.isAbsent)
 }
 
-func (b *Broker) isAbsent(id storage.BrokerID) bool { return b.absent(id) > 0 }
+func (b *Broker) isAbsent(id storage.BrokerID) bool { return b.offlineFor(id) > 0 }
 
 // isReadOnly goes by gossip, which finds its way around a cut link.
 func (b *Broker) isReadOnly(id storage.BrokerID) bool {

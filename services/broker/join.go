@@ -62,18 +62,18 @@ func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
 	n := &b.net
 	cfg := bootstrap.Config{Boot: b.boot, Bucket: b.cfg.Bucket, Config: discovery.Config{
 		Self: b.self, Start: b.start, Level: storage.CurrentLevel, Attributes: b.cfg.Attributes,
-		RPC: n.advertised(n.rpc.Addr().String()), API: n.advertised(n.api.Addr().String()),
-		Raft: n.advertised(n.raft), Gossip: n.advertised(n.gossip),
+		RPC: n.advertisedAddress(n.rpc.Addr().String()), API: n.advertisedAddress(n.api.Addr().String()),
+		Raft: n.advertisedAddress(n.raft), Gossip: n.advertisedAddress(n.gossip),
 		Alone: b.cfg.Bootstrap, Expect: b.cfg.BootstrapExpect, List: b.cfg.Founders, Seeds: b.cfg.Join,
 	}}
-	if n.mutual() {
+	if n.usesMutualTLS() {
 		cfg.MutualTLS = &b.cfg.TLS
 		n.peers = rpc.NewPeers(b.rpcAddress, n.source.Transport())
 	} else {
 		n.peers = rpc.NewPeers(b.rpcAddress, nil)
 	}
 	b.node, err = bootstrap.New(cfg, bootstrap.Deps{
-		Dir: b.dir, Peers: n.peers, Logger: b.log, Addresses: b.addresses,
+		Dir: b.dir, Peers: n.peers, Logger: b.log, Addresses: b.advertisedAddresses,
 		KnownPeers: func() []string { return b.members.RPCAddresses() },
 		State: func() (string, uint64, uint64) {
 			s := b.storageState()
@@ -84,13 +84,13 @@ func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
 		return err
 	}
 	b.background.Go(n.servePeers(b))
-	b.front.commanded.Store(b.node.AwaitsInit())
-	defer b.front.commanded.Store(false)
-	b.atWhat(b.node.DescribeProgress)
-	if b.met, err = b.node.BootstrapOrJoin(ctx); err != nil {
+	b.frontend.awaitsInit.Store(b.node.AwaitsInit())
+	defer b.frontend.awaitsInit.Store(false)
+	b.setStartupStepFunc(b.node.DescribeProgress)
+	if b.joined, err = b.node.BootstrapOrJoin(ctx); err != nil {
 		return err
 	}
-	return b.openMembership(ctx, b.met)
+	return b.openMembership(ctx, b.joined)
 }
 
 // openMembership begins to gossip. The others' addresses come from it.
@@ -100,7 +100,7 @@ func (b *Broker) openMembership(ctx context.Context, met discovery.Outcome) (err
 		Bind: n.gossip, Cluster: met.Cluster, Self: b.self, Boot: b.boot, PeersFile: "PEERS",
 	}
 	if n.cfg.Advertise != "" {
-		cfg.Advertise = n.advertised(n.gossip)
+		cfg.Advertise = n.advertisedAddress(n.gossip)
 	}
 	if n.keys != nil {
 		cfg.Keys = n.keys.Keys()
@@ -108,11 +108,11 @@ func (b *Broker) openMembership(ctx context.Context, met discovery.Outcome) (err
 	b.meta = membership.Meta{ // without addresses: the cluster has not judged this start yet, and what is meant for this broker must not go to a copy of it
 		Attributes: b.cfg.Attributes, Version: b.cfg.Version, Level: storage.CurrentLevel,
 	}
-	b.members, err = b.gossip(ctx, cfg)
+	b.members, err = b.openGossip(ctx, cfg)
 	if err != nil {
 		return portError("gossip", n.gossip, fmt.Errorf("gossip: %w", err))
 	}
-	b.presence = b.watchOthers()
+	b.presence = b.newPresence()
 	b.health = b.newMonitor()
 	for _, k := range met.Known {
 		b.members.Learn(k.Broker, 0, k.RPC, k.Raft, k.Gossip)
@@ -127,12 +127,12 @@ func (b *Broker) openMembership(ctx context.Context, met discovery.Outcome) (err
 	return nil
 }
 
-// nameEvery is how often a name is looked up that means nothing yet.
-const nameEvery = time.Second
+// dnsRetryInterval is how often a name is looked up that means nothing yet.
+const dnsRetryInterval = time.Second
 
-// gossip opens the membership once this broker's own name resolves: where brokers come and go, names appear after them.
-func (b *Broker) gossip(ctx context.Context, cfg membership.Config) (*membership.Membership, error) {
-	again := time.NewTicker(nameEvery)
+// openGossip opens the membership once this broker's own name resolves: where brokers come and go, names appear after them.
+func (b *Broker) openGossip(ctx context.Context, cfg membership.Config) (*membership.Membership, error) {
+	again := time.NewTicker(dnsRetryInterval)
 	defer again.Stop()
 	for told := false; ; told = true {
 		m, err := membership.Open(ctx, cfg, b.meta, membership.Deps{Logger: b.log, FS: b.fs, Discover: b.node.Discovery.GossipAddresses})
@@ -140,7 +140,7 @@ func (b *Broker) gossip(ctx context.Context, cfg membership.Config) (*membership
 			return m, err
 		}
 		if !told {
-			b.at("the name of this broker has no address yet: " + cfg.Advertise)
+			b.setStartupStep("the name of this broker has no address yet: " + cfg.Advertise)
 			b.log.WarnContext(ctx, "the name of this broker has no address yet: waiting for it; if it is wrong, correct advertise", "error", err)
 		}
 		select {
@@ -159,45 +159,45 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 		return err
 	}
 	cfg := controlplane.Config{
-		Dir: b.cfg.raftDir(), RaftAddress: b.net.raft, Vnodes: b.cfg.Vnodes, ElectionTimeout: b.cfg.ElectionTimeout, FoundingBrokers: max(1, b.cfg.BootstrapExpect),
+		Dir: b.cfg.raftDir(), RaftAddress: b.net.raft, Vnodes: b.cfg.Vnodes, ElectionTimeout: b.cfg.ElectionTimeout, InitialBrokers: max(1, b.cfg.BootstrapExpect),
 		ReplaceAfter: b.cfg.ReplaceAfter,
 	}
 	if b.cfg.Advertise != "" {
-		cfg.RaftAdvertise = b.net.advertised(b.net.raft)
+		cfg.RaftAdvertise = b.net.advertisedAddress(b.net.raft)
 	}
 	deps := controlplane.Deps{
-		Logger: b.log, Addresses: b.members, Absent: b.absent, Attributes: b.cfg.Attributes,
-		Alive: func(id storage.BrokerID) bool { return b.absent(id) == 0 }, Probe: b.node.ProbeRaftReplica, Ask: b.node.FetchReplicaNumbers,
-		ChooseVoters: b.chooseVoters, Raised: b.noteLevel, Impaired: b.health.Impaired,
+		Logger: b.log, Addresses: b.members, Absent: b.offlineFor, Attributes: b.cfg.Attributes,
+		Alive: func(id storage.BrokerID) bool { return b.offlineFor(id) == 0 }, Probe: b.node.ProbeRaftReplica, Ask: b.node.FetchReplicaNumbers,
+		ChooseVoters: b.chooseVoters, SaveLevel: b.saveFeatureLevel, Impaired: b.health.Impaired,
 		FenceTopic: func(ctx context.Context, t *metadata.Topic) error { return b.coord.FenceTopic(ctx, t) },
 	}
-	if b.net.mutual() {
+	if b.net.usesMutualTLS() {
 		deps.TLS = b.net.source
 	}
-	b.atWhat(b.joiningGroups)
+	b.setStartupStepFunc(b.describeRegistration)
 	generation, err := b.node.VerifyStart(ctx)
 	if err != nil {
 		return err
 	}
-	addresses := b.addresses()
+	addresses := b.advertisedAddresses()
 	b.meta.API, b.meta.RPC, b.meta.Raft = addresses["api"], addresses["rpc"], addresses["raft"]
 	if err := b.members.Update(b.meta); err != nil {
 		return err
 	}
 	b.cp, err = controlplane.Open(ctx, cfg, controlplane.Identity{
-		Cluster: cluster, Broker: b.self, Founding: m.Founding, Joining: m.Joining, Generation: generation, Start: b.start,
+		Cluster: cluster, Broker: b.self, Bootstrapping: m.Founding, Joining: m.Joining, Generation: generation, Start: b.start,
 	}, deps)
 	if err != nil {
 		return portError("raft", b.net.raft, err)
 	}
 	b.background.Go(func() error { return b.presence.Run(b.backgroundCtx) })
-	b.background.Go(b.tellState)
+	b.background.Go(b.gossipStorageState)
 	b.node.StartAdmitting(b.cp)
 	if err := b.cp.Register(ctx, b.boot, m.Proof, addresses); err != nil {
 		return err
 	}
 	if m.Founding {
-		if err := b.foundingPolicy(ctx); err != nil {
+		if err := b.applyInitialPolicy(ctx); err != nil {
 			return err
 		}
 	}
@@ -205,17 +205,17 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 	return err
 }
 
-// joiningGroups says what the registration of this start waits for.
-func (b *Broker) joiningGroups() string {
+// describeRegistration says what the registration of this start waits for.
+func (b *Broker) describeRegistration() string {
 	const waits = "this start is to be registered with the cluster, for which a quorum of the metadata's brokers must answer"
 	if at := b.members.Unreadable(); at != "" {
-		return keysDiffer(at) + "; " + waits
+		return describeKeyMismatch(at) + "; " + waits
 	}
 	return waits
 }
 
-// foundingPolicy puts the configured sizes into the policy of the cluster that this start founds.
-func (b *Broker) foundingPolicy(ctx context.Context) error {
+// applyInitialPolicy puts the configured sizes into the policy of the cluster that this start founds.
+func (b *Broker) applyInitialPolicy(ctx context.Context) error {
 	var u controlplane.PolicyUpdate
 	if b.cfg.SegmentMaxBytes > 0 {
 		n := uint64(b.cfg.SegmentMaxBytes)
@@ -231,27 +231,27 @@ func (b *Broker) foundingPolicy(ctx context.Context) error {
 	return err
 }
 
-// noteLevel names the cluster's level in the folder: an older build refuses it before it changes anything.
-func (b *Broker) noteLevel(l storage.Level) error {
+// saveFeatureLevel names the cluster's level in the folder: an older build refuses it before it changes anything.
+func (b *Broker) saveFeatureLevel(l storage.Level) error {
 	_, err := b.dir.Update(func(m *datadir.Marker) { m.Level = max(m.Level, l) })
 	return err
 }
 
-// addresses are those under which others reach this broker, as root records them.
-func (b *Broker) addresses() map[string]string {
+// advertisedAddresses are those under which others reach this broker, as root records them.
+func (b *Broker) advertisedAddresses() map[string]string {
 	n := &b.net
 	return map[string]string{
-		"api": n.advertised(n.api.Addr().String()), "ops": n.advertised(n.ops.Addr().String()), "rpc": n.advertised(n.rpc.Addr().String()),
-		"raft": n.advertised(n.raft), "gossip": b.members.Gossip(),
+		"api": n.advertisedAddress(n.api.Addr().String()), "ops": n.advertisedAddress(n.ops.Addr().String()), "rpc": n.advertisedAddress(n.rpc.Addr().String()),
+		"raft": n.advertisedAddress(n.raft), "gossip": b.members.Gossip(),
 	}
 }
 
 // Cluster names the cluster of this broker, and through whom it has come there if it has joined with this start.
 func (b *Broker) Cluster() string {
-	switch id := b.met.Cluster.String(); {
-	case b.met.At != "":
-		return id + ", which it has joined at " + b.met.At
-	case b.met.Founded:
+	switch id := b.joined.Cluster.String(); {
+	case b.joined.At != "":
+		return id + ", which it has joined at " + b.joined.At
+	case b.joined.Bootstrapped:
 		return id + ", which it has founded"
 	default:
 		return id

@@ -68,8 +68,8 @@ func (n *network) open(deps transport.Deps) (err error) {
 			return err
 		}
 	}
-	n.api = &bounded{Listener: n.api, most: mostConnections(), log: deps.Logger}
-	n.ops = &bounded{Listener: n.ops, most: mostConnections() / 8, idle: &n.opsIdle, log: deps.Logger}
+	n.api = &limitedListener{Listener: n.api, limit: maxConnections(), log: deps.Logger}
+	n.ops = &limitedListener{Listener: n.ops, limit: maxConnections() / 8, idle: &n.opsIdle, log: deps.Logger}
 	for _, l := range []struct {
 		to         *string
 		name, addr string
@@ -104,19 +104,19 @@ func portError(name, addr string, err error) error {
 	return err
 }
 
-// mutual reports whether brokers show each other certificates.
-func (n *network) mutual() bool { return n.source != nil && n.source.Mutual() }
+// usesMutualTLS reports whether brokers show each other certificates.
+func (n *network) usesMutualTLS() bool { return n.source != nil && n.source.Mutual() }
 
-// certificateEnds tells when the certificate in use ends. Nil without TLS.
-func (n *network) certificateEnds() func() time.Time {
+// certificateExpiry tells when the certificate in use ends. Nil without TLS.
+func (n *network) certificateExpiry() func() time.Time {
 	if n.source == nil {
 		return nil
 	}
 	return n.source.Ends
 }
 
-// advertised is a listener's address as others reach it.
-func (n *network) advertised(addr string) string {
+// advertisedAddress is a listener's address as others reach it.
+func (n *network) advertisedAddress(addr string) string {
 	if n.cfg.Advertise == "" {
 		return addr
 	}
@@ -127,8 +127,8 @@ func (n *network) advertised(addr string) string {
 	return net.JoinHostPort(n.cfg.Advertise, port)
 }
 
-// public wraps a listener for clients.
-func (n *network) public(l net.Listener, name string, deps transport.Deps) net.Listener {
+// wrapClientListener wraps a listener for clients.
+func (n *network) wrapClientListener(l net.Listener, name string, deps transport.Deps) net.Listener {
 	l = transport.Watch(l, name, n.source != nil, deps)
 	if n.source == nil {
 		return l
@@ -136,10 +136,10 @@ func (n *network) public(l net.Listener, name string, deps transport.Deps) net.L
 	return tls.NewListener(l, n.source.Server())
 }
 
-// between wraps the listener for other brokers.
-func (n *network) between(deps transport.Deps) net.Listener {
-	l := transport.Watch(rpc.Patient(n.rpc, nil), "rpc", n.mutual(), deps)
-	if !n.mutual() {
+// wrapPeerListener wraps the listener for other brokers.
+func (n *network) wrapPeerListener(deps transport.Deps) net.Listener {
+	l := transport.Watch(rpc.Patient(n.rpc, nil), "rpc", n.usesMutualTLS(), deps)
+	if !n.usesMutualTLS() {
 		return l
 	}
 	return tls.NewListener(l, n.source.MutualServer())
@@ -155,12 +155,12 @@ func (n *network) scheme() string {
 
 // servePeers begins to answer other brokers: who this is, and nothing else until it is registered.
 func (n *network) servePeers(b *Broker) func() error {
-	n.answer(rpc.PeerHandler(b.log, b.self, func(s *connect.Server) { intrav1connect.RegisterClusterServiceHandler(s, b.node.Discovery) }))
+	n.setPeerHandler(rpc.PeerHandler(b.log, b.self, func(s *connect.Server) { intrav1connect.RegisterClusterServiceHandler(s, b.node.Discovery) }))
 	n.peerServer = &http.Server{
 		Handler:           http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { (*n.peerHandler.Load()).ServeHTTP(w, r) }),
 		ReadHeaderTimeout: 10 * time.Second, IdleTimeout: 5 * time.Minute, ErrorLog: quietLog(b.log),
 	}
-	l := n.between(b.transportDeps())
+	l := n.wrapPeerListener(b.transportDeps())
 	return func() error {
 		if err := n.peerServer.Serve(l); !errors.Is(err, http.ErrServerClosed) {
 			return fmt.Errorf("serve rpc: %w", err)
@@ -169,11 +169,11 @@ func (n *network) servePeers(b *Broker) func() error {
 	}
 }
 
-func (n *network) answer(h http.Handler) { n.peerHandler.Store(&h) }
+func (n *network) setPeerHandler(h http.Handler) { n.peerHandler.Store(&h) }
 
-// registered lets the other brokers reach replicas and coordinator: not before root has accepted this boot.
-func (n *network) registered(b *Broker) {
-	n.answer(rpc.PeerHandler(b.log, b.self, func(s *connect.Server) {
+// servePeerServices lets the other brokers reach replicas and coordinator: not before root has accepted this boot.
+func (n *network) servePeerServices(b *Broker) {
+	n.setPeerHandler(rpc.PeerHandler(b.log, b.self, func(s *connect.Server) {
 		intrav1connect.RegisterClusterServiceHandler(s, b.node.Discovery)
 		intrav1connect.RegisterGroupServiceHandler(s, bootstrap.RaftGroupServer{Self: b.self, Replicas: b.cp.Reconciler})
 		intrav1connect.RegisterReplicaServiceHandler(s, replica.NewServer(b.replicas, b.tier.Audit.SeeObject))

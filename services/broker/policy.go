@@ -17,7 +17,7 @@ func (b *Broker) segmentMaxBytes(topic storage.TopicUID) int64 {
 	return int64(p.SegmentMaxBytes)
 }
 
-// plan is what would be done with a topic's closed segments if it were kept by a policy.
-func (b *Broker) plan(t *metadata.Topic, p root.Policy) tiering.Plan {
+// previewTiering is what would be done with a topic's closed segments if it were kept by a policy.
+func (b *Broker) previewTiering(t *metadata.Topic, p root.Policy) tiering.Plan {
 	return b.tier.Topics.Preview(t, tiersOf(p))
 }

@@ -26,7 +26,7 @@ func TestAnotherFreePort(t *testing.T) {
 		"another cause later": {free, []error{taken, storage.ErrDiskFull}, storage.ErrDiskFull},
 	} {
 		tries := 0
-		_, err := openOn(c.cfg, func() (*Broker, error) {
+		_, err := retryOnPortConflict(c.cfg, func() (*Broker, error) {
 			if tries++; tries > len(c.errs) {
 				return nil, errors.New("one try too many")
 			}

@@ -9,8 +9,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// watchOthers makes what knows who is there. It asks nobody before it runs, which it can once the cluster's record is open.
-func (b *Broker) watchOthers() *membership.Presence {
+// newPresence makes what knows who is there. It asks nobody before it runs, which it can once the cluster's record is open.
+func (b *Broker) newPresence() *membership.Presence {
 	var read *root.State // whose addresses are in the address book
 	return membership.NewPresence(membership.PresenceDeps{
 		Self: b.self, Logger: b.log, Missed: b.members.Absent, Ask: b.node.ProbeBroker,
@@ -31,8 +31,8 @@ func (b *Broker) watchOthers() *membership.Presence {
 	})
 }
 
-// tellState tells the others by gossip when the storage here fails, fills up, or is well again.
-func (b *Broker) tellState() error {
+// gossipStorageState tells the others by gossip when the storage here fails, fills up, or is well again.
+func (b *Broker) gossipStorageState() error {
 	look := time.NewTicker(time.Second)
 	defer look.Stop()
 	for {
@@ -53,12 +53,12 @@ func (b *Broker) tellState() error {
 	}
 }
 
-// absent is for how long a broker has given no sign of life; 0 while it is there. Everything that decides by it asks here.
-func (b *Broker) absent(id storage.BrokerID) time.Duration { return b.presence.Absent(id) }
+// offlineFor is for how long a broker has given no sign of life; 0 while it is there. Everything that decides by it asks here.
+func (b *Broker) offlineFor(id storage.BrokerID) time.Duration { return b.presence.Absent(id) }
 
-// unseen says what is wrong with the gossip of this broker with another that is there; empty if nothing is.
-func (b *Broker) unseen(id storage.BrokerID) string {
-	if id == b.self || b.members.Absent(id) == 0 || b.absent(id) > 0 {
+// describeGossipGap says what is wrong with the gossip of this broker with another that is there; empty if nothing is.
+func (b *Broker) describeGossipGap(id storage.BrokerID) string {
+	if id == b.self || b.members.Absent(id) == 0 || b.offlineFor(id) > 0 {
 		return ""
 	}
 	return "gossip with it, which answers calls: look at the gossip_keys and gossip ports of both sides"
@@ -68,13 +68,13 @@ func (b *Broker) unseen(id storage.BrokerID) string {
 // the others by calls serves as well as any, and if all were taken out of service for a key that one operator mistyped, the cluster would be down for advice.
 func (b *Broker) gossipFault() string {
 	if at := b.members.Unreadable(); at != "" {
-		return keysDiffer(at)
+		return describeKeyMismatch(at)
 	}
 	return ""
 }
 
-// brokers are the brokers as placement sees them.
-func (b *Broker) brokers() []placement.Broker {
+// listPlacementBrokers are the brokers as placement sees them.
+func (b *Broker) listPlacementBrokers() []placement.Broker {
 	skewed, told := b.members.Skewed(maxSkew), map[storage.BrokerID]string{}
 	for _, m := range b.members.Members() {
 		told[m.ID] = m.State
@@ -85,9 +85,9 @@ func (b *Broker) brokers() []placement.Broker {
 			continue // admitted, and not there yet
 		}
 		out = append(out, placement.Broker{
-			ID: r.ID, Attributes: r.Attributes, Absent: b.absent(r.ID) > 0, Draining: r.State != root.BrokerActive, Skewed: skewed[r.ID],
+			ID: r.ID, Attributes: r.Attributes, Absent: b.offlineFor(r.ID) > 0, Draining: r.State != root.BrokerActive, Skewed: skewed[r.ID],
 			Failed:   told[r.ID] == stateFailed || r.ID == b.self && b.store.Failed() != nil,
-			Full:     told[r.ID] == stateFull || r.ID == b.self && b.anyFull(),
+			Full:     told[r.ID] == stateFull || r.ID == b.self && b.isAnyDiskFull(),
 			Degraded: b.health.Reason(r.ID) != "",
 		})
 	}

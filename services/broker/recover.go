@@ -69,7 +69,7 @@ func Recover(ctx context.Context, cfg Config, log *slog.Logger, lost []storage.B
 	plane := controlplane.Config{Dir: cfg.raftDir(), Vnodes: cfg.Vnodes}
 	done, err := controlplane.Recover(ctx, plane, id, controlplane.Deps{Logger: log}, order)
 	out.Backup = done.Backup
-	return out, errors.Join(err, planErr, ownFiles(cfg.Data))
+	return out, errors.Join(err, planErr, restoreOwnership(cfg.Data))
 }
 
 // recoverer gives a recovery access to the buckets and the disk.
@@ -123,7 +123,7 @@ func (r *recoverer) surveyBuckets(ctx context.Context, m recovery.Metadata) *res
 	}()
 	open := func(ctx context.Context, url string) (objectstore.Bucket, error) {
 		// A bucket that the cluster has not claimed may be named by a manifest alone.
-		if err := r.b.cfg.buckets().Allow(url); err != nil && m.Root.Claim(url).Epoch == 0 {
+		if err := r.b.cfg.allowedBuckets().Allow(url); err != nil && m.Root.Claim(url).Epoch == 0 {
 			return nil, err
 		}
 		b, err := bootstrap.OpenBucketReadOnly(ctx, url)
@@ -142,7 +142,7 @@ func (r *recoverer) rebuildMetadata(found recovery.Report) (none recovery.Metada
 	b := r.b
 	sizes := journal.Config{FileBytes: b.cfg.JournalFileBytes, MaxBytes: b.cfg.JournalMaxBytes}
 	store, err := rangelog.Open(rangelog.Config{Journal: sizes, DiskReserve: b.cfg.DiskReserve, MustExist: true},
-		rangelog.Deps{FS: b.fs, Logger: b.log, OnFound: b.prove})
+		rangelog.Deps{FS: b.fs, Logger: b.log, OnFound: b.saveJournalProof})
 	if err != nil {
 		return none, err
 	}
@@ -163,8 +163,8 @@ func (r *recoverer) rebuildMetadata(found recovery.Report) (none recovery.Metada
 	return merged.Metadata, err
 }
 
-// ownFiles gives the files of a data folder that a recovery writes to the folder's owner: operators recover as root.
-func ownFiles(dir string) error {
+// restoreOwnership gives the files of a data folder that a recovery writes to the folder's owner: operators recover as root.
+func restoreOwnership(dir string) error {
 	var st unix.Stat_t
 	if err := unix.Stat(dir, &st); err != nil {
 		return fmt.Errorf("data folder %s: %w", dir, err)

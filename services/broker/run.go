@@ -21,7 +21,7 @@ const (
 )
 
 // Run serves until ctx ends, then drains: readiness off, streams ended with a reason, calls under way finished within the grace, what was
-// journaled written out. It returns nil after a drain, and the failure that ended it otherwise; storage.ErrNewerFormat means exit 78, ErrStartAgain that
+// journaled written out. It returns nil after a drain, and the failure that ended it otherwise; storage.ErrNewerFormat means exit 78, ErrRestart that
 // the broker is to be opened again, ErrRemoved that it was decommissioned. A storage failure does not end it: reads go on.
 func (b *Broker) Run(ctx context.Context) (err error) {
 	defer func() { err = errors.Join(err, b.close()) }()
@@ -39,7 +39,7 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	loops.Go(func() error { return b.cp.Run(loopsCtx) })
 	loops.Go(func() error { return b.replicas.Run(loopsCtx) })
 	loops.Go(func() error { b.router.Run(loopsCtx); return nil })
-	loops.Go(func() error { return b.refresh(loopsCtx) })
+	loops.Go(func() error { return b.refreshLoop(loopsCtx) })
 	loops.Go(func() error { b.decommission.Run(loopsCtx); return nil })
 	loops.Go(func() error { b.monitorHealth(loopsCtx); return nil })
 	loops.Go(func() error { b.tier.Run(loopsCtx); return nil })
@@ -47,7 +47,7 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	loops.Go(func() error { b.groups.Run(loopsCtx); return nil })
 	loops.Go(func() error { b.groups.Count(loopsCtx); return nil })
 	b.setHealth(grpchealth.StatusServing)
-	close(b.front.running)
+	close(b.frontend.running)
 	b.ready.Store(true)
 
 	b.awaitStop(ctx, loopsCtx.Done())
@@ -59,7 +59,7 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	close(b.closing)
 	b.drainAPI(grace)
 	stopLoops()
-	if err := b.front.ops.Close(); err != nil {
+	if err := b.frontend.ops.Close(); err != nil {
 		b.log.WarnContext(ctx, "close ops", "error", err)
 	}
 	err = loops.Wait()
@@ -71,8 +71,8 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 		err = errors.Join(err, serr)
 	}
 	select {
-	case <-b.again:
-		err = fmt.Errorf("%w: %w", ErrStartAgain, err)
+	case <-b.restart:
+		err = fmt.Errorf("%w: %w", ErrRestart, err)
 	default:
 	}
 	return err
@@ -96,7 +96,7 @@ func (b *Broker) awaitStop(ctx context.Context, loopEnded <-chan struct{}) {
 			}
 			continue
 		case <-ctx.Done():
-		case <-b.again:
+		case <-b.restart:
 		case <-loopEnded:
 		case <-b.backgroundCtx.Done():
 		}
@@ -107,7 +107,7 @@ func (b *Broker) awaitStop(ctx context.Context, loopEnded <-chan struct{}) {
 // handOver gives what this broker leads to others, while it still serves: at most half of the grace.
 func (b *Broker) handOver(ctx context.Context) {
 	others := false
-	for _, o := range b.brokers() {
+	for _, o := range b.listPlacementBrokers() {
 		others = others || o.ID != b.self && !o.Absent && !o.Draining
 	}
 	if !others {
@@ -121,8 +121,8 @@ func (b *Broker) handOver(ctx context.Context) {
 	}
 }
 
-// refresh tells root how far the journal is, so that a disk which is rolled back is noticed at the next start.
-func (b *Broker) refresh(ctx context.Context) error {
+// refreshLoop tells root how far the journal is, so that a disk which is rolled back is noticed at the next start.
+func (b *Broker) refreshLoop(ctx context.Context) error {
 	due := time.NewTimer(refreshFirst)
 	defer due.Stop()
 	for {
@@ -156,8 +156,8 @@ func (b *Broker) refresh(ctx context.Context) error {
 	}
 }
 
-// keysDiffer says why no other broker is seen by gossip.
-func keysDiffer(at string) string {
+// describeKeyMismatch says why no other broker is seen by gossip.
+func describeKeyMismatch(at string) string {
 	return "no other broker is seen by gossip: gossip with " + at + " can't be read, as the gossip_keys of the two sides differ, or one has none"
 }
 

@@ -13,7 +13,7 @@ func (b *Broker) newClusterView() *admin.ClusterView {
 	return admin.NewClusterView(admin.ViewDeps{
 		Self: b.self, ControlPlane: b.cp, Coordinator: b.coord, Repair: b.repair, Peers: b.net.peers, Logger: b.log,
 		LivePeers: b.listLivePeers, Committed: b.router.Committed, State: b.storageState, ClearFailed: b.replicas.ClearFailed,
-		Absent: b.absent, Version: b.versionOf, Waits: b.describeWaits,
+		Absent: b.offlineFor, Version: b.versionOf, Waits: b.describeWaits,
 	})
 }
 
@@ -24,7 +24,7 @@ func (b *Broker) attachOps() {
 		ID: b.self, Version: b.cfg.Version, API: api, Scheme: b.net.scheme(), RaftDir: b.cfg.raftDir(),
 		ControlPlane: b.cp, Health: b.health, Presence: b.presence, Store: b.store,
 		Running: b.ready.Load, RaftFull: b.raftFull.Load, Settled: b.repair.Upkeep.Settled,
-		GossipFault: b.gossipFault, DiskSpace: b.disk, Blocked: b.coord.Blocked,
+		GossipFault: b.gossipFault, DiskSpace: b.readDiskSpace, Blocked: b.coord.Blocked,
 		Flow: func(topic storage.TopicUID) (written, read ops.Rate) {
 			w, r := b.telemetry.Flow(topic)
 			return ops.Rate(w), ops.Rate(r)
@@ -68,23 +68,23 @@ func (b *Broker) describeWaits(r root.Broker) []string {
 	if reason := b.health.Reason(r.ID); reason != "" {
 		out = append(out, "repair (degraded: "+reason+")")
 	}
-	if why := b.unseen(r.ID); why != "" {
+	if why := b.describeGossipGap(r.ID); why != "" {
 		out = append(out, why)
 	}
 	return out
 }
 
 func (b *Broker) storageState() admin.State {
-	monitored := b.front.opened.Load()
+	monitored := b.frontend.opened.Load()
 	if monitored && b.health.DiskHung() { // before anything touches the disk
 		return admin.State{Name: stateHung}
 	}
 	s := admin.State{Name: stateServing}
-	s.DiskFree, s.DiskTotal = b.disk()
+	s.DiskFree, s.DiskTotal = b.readDiskSpace()
 	switch {
 	case b.store.Failed() != nil:
 		s.Name = stateFailed
-	case b.diskFull(), b.raftFull.Load():
+	case b.checkDiskFull(), b.raftFull.Load():
 		s.Name = stateFull
 	case monitored && b.health.Reason(b.self) != "":
 		s.Name = stateDegraded
@@ -92,8 +92,8 @@ func (b *Broker) storageState() admin.State {
 	return s
 }
 
-// coordinated counts the topics of the groups that this broker leads.
-func coordinated(groups []controlplane.VnodeStatus) (n int) {
+// countCoordinatedTopics counts the topics of the groups that this broker leads.
+func countCoordinatedTopics(groups []controlplane.VnodeStatus) (n int) {
 	for _, v := range groups {
 		if v.Leader {
 			n += v.Topics
@@ -119,7 +119,7 @@ func (b *Broker) groupLags() []telemetry.GroupLag {
 	return out
 }
 
-func (b *Broker) disk() (free, total uint64) {
+func (b *Broker) readDiskSpace() (free, total uint64) {
 	free, total, err := b.fs.Space(".")
 	if err != nil {
 		b.log.Warn("cannot tell the free space", "error", err)
@@ -127,11 +127,11 @@ func (b *Broker) disk() (free, total uint64) {
 	return free, total
 }
 
-// anyFull reports whether one of this broker's disks was full when it was last looked at: that of the data folder, or that of the Raft log.
-func (b *Broker) anyFull() bool { return b.raftFull.Load() || b.store.DiskFull() }
+// isAnyDiskFull reports whether one of this broker's disks was full when it was last looked at: that of the data folder, or that of the Raft log.
+func (b *Broker) isAnyDiskFull() bool { return b.raftFull.Load() || b.store.DiskFull() }
 
-// diskFull looks now: who asks has just met it, perhaps.
-func (b *Broker) diskFull() bool {
+// checkDiskFull looks now: who asks has just met it, perhaps.
+func (b *Broker) checkDiskFull() bool {
 	b.store.CheckSpace()
 	return b.store.DiskFull()
 }

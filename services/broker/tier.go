@@ -24,9 +24,9 @@ func (b *Broker) newTier() *tier.Service {
 	return tier.New(tier.Config{
 		Self: b.self, Cluster: b.cp.CachedState().Cluster, Bucket: b.cfg.Bucket, PassingAddress: strings.HasSuffix(b.cfg.RPC, ":0"), ProducerExpiry: b.cfg.ProducerExpiry, Grace: b.cfg.DeleteGrace,
 	}, tier.Deps{
-		ControlPlane: b.cp, Disk: copies{b.store, b}, Policy: b.tierPolicy, Clock: b.clock.Fault, Logger: b.log,
+		ControlPlane: b.cp, Disk: tierDisk{b.store, b}, Policy: b.tierPolicy, Clock: b.clock.Fault, Logger: b.log,
 		Examine: examineBucket, Observe: b.telemetry.Requested,
-		Gone: func(id storage.BrokerID) bool { return b.absent(id) > 0 },
+		Gone: func(id storage.BrokerID) bool { return b.offlineFor(id) > 0 },
 		SeeObject: func(ctx context.Context, id storage.BrokerID, seg storage.SegmentID, attempt uint32, replace bool) (bool, error) {
 			r, err := wire.NewRemote(b.net.peers, id)
 			if err != nil {
@@ -34,7 +34,7 @@ func (b *Broker) newTier() *tier.Service {
 			}
 			return r.SeeObject(ctx, seg, attempt, replace)
 		},
-		Close: func(id storage.SegmentID) { b.coord.AskPass(id, replication.ReasonFlush) },
+		Close: func(id storage.SegmentID) { b.coord.RequestSeal(id, replication.ReasonFlush) },
 		Committed: func(ctx context.Context, seg *metadata.Segment) (storage.End, error) {
 			return b.router.Committed(ctx, seg)
 		},
@@ -76,28 +76,28 @@ func tiersOf(p root.Policy) tiering.Policy {
 	return out
 }
 
-// copies is this broker's disk as the tiers need it.
-type copies struct {
+// tierDisk is this broker's disk as the tiers need it.
+type tierDisk struct {
 	*rangelog.Store
 	b *Broker
 }
 
 // Check implements tier.Disk.
-func (c copies) Check(seg *metadata.Segment) error { return c.b.copies.CheckCopy(seg, nil) }
+func (c tierDisk) Check(seg *metadata.Segment) error { return c.b.copies.CheckCopy(seg, nil) }
 
 // Damaged implements tier.Disk.
-func (c copies) Damaged(id storage.SegmentID) { c.b.repair.Upkeep.Damaged(id) }
+func (c tierDisk) Damaged(id storage.SegmentID) { c.b.repair.Upkeep.Damaged(id) }
 
 // Drop implements tier.Disk.
-func (c copies) Drop(ctx context.Context, id storage.SegmentID) error {
+func (c tierDisk) Drop(ctx context.Context, id storage.SegmentID) error {
 	return c.b.replicas.Drop(ctx, id)
 }
 
 // Appended implements tier.Disk.
-func (c copies) Appended() uint64 { return c.Stats().Appended }
+func (c tierDisk) Appended() uint64 { return c.Stats().Appended }
 
 // Room implements tier.Disk: how many bytes the disk is short of three times its reserve. At one reserve writes are refused.
-func (c copies) Room() uint64 { return c.Short(3) }
+func (c tierDisk) Room() uint64 { return c.Short(3) }
 
 // newClockGuard may be called as soon as the data directory is open. The guard uses the other services only once the broker runs.
 func (b *Broker) newClockGuard() *clock.Guard {

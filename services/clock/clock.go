@@ -46,9 +46,9 @@ type baseline struct {
 	last  storage.Time // of the process before this one
 }
 
-// jump is by how much the clock was set since the start, or the broker was off before it, and what it told last before that. 0: not worth a word.
-func (c baseline) jump(now time.Time) (until storage.Time, by time.Duration) {
-	if by = c.stepped(now); by.Abs() > tiering.MaxSkew {
+// detectJump is by how much the clock was set since the start, or the broker was off before it, and what it told last before that. 0: not worth a word.
+func (c baseline) detectJump(now time.Time) (until storage.Time, by time.Duration) {
+	if by = c.measureStep(now); by.Abs() > tiering.MaxSkew {
 		return storage.Time(now.Add(-by).UnixNano()), by
 	}
 	if away := time.Duration(storage.Time(c.start.UnixNano()) - c.last); c.last > 0 && away.Abs() > tiering.MaxSkew {
@@ -57,8 +57,8 @@ func (c baseline) jump(now time.Time) (until storage.Time, by time.Duration) {
 	return 0, 0
 }
 
-// stepped is by how much the clock was set since the start.
-func (c baseline) stepped(now time.Time) time.Duration {
+// measureStep is by how much the clock was set since the start.
+func (c baseline) measureStep(now time.Time) time.Duration {
 	return now.Round(0).Sub(c.start.Round(0)) - now.Sub(c.start)
 }
 
@@ -67,7 +67,7 @@ func (g *Guard) Fault() string {
 	g.mu.Lock()
 	at := g.baseline
 	g.mu.Unlock()
-	_, jumped := at.jump(time.Now())
+	_, jumped := at.detectJump(time.Now())
 	v := tiering.ClockView{Brokers: g.deps.Brokers(), Jumped: jumped}
 	for _, skew := range g.deps.Skews() {
 		if skew.Abs() <= tiering.MaxSkew {
@@ -86,7 +86,7 @@ func (g *Guard) CompensateJump(ctx context.Context) error {
 	at := g.baseline
 	g.mu.Unlock()
 	now := time.Now()
-	until, by := at.jump(now)
+	until, by := at.detectJump(now)
 	if g.deps.Brokers() != 1 || by == 0 {
 		return nil
 	}
@@ -105,7 +105,7 @@ func (g *Guard) CompensateJump(ctx context.Context) error {
 // WarnIfSteppedBack tells once that the clock was set back: the Raft transport tries a broker that it once could not reach again only when the clock has caught up with the time of that.
 func (g *Guard) WarnIfSteppedBack() {
 	g.mu.Lock()
-	by := -g.baseline.stepped(time.Now())
+	by := -g.baseline.measureStep(time.Now())
 	g.mu.Unlock()
 	if by > tiering.MaxSkew && !g.warned && g.deps.Brokers() > 1 {
 		g.deps.Logger.Warn("the clock was set back: brokers that were unreachable once may stay so for as long; restart this broker", "by", by.Round(time.Second))

@@ -17,8 +17,8 @@ import (
 // Brokers manages the list of brokers and the feature level.
 type Brokers struct{ core *Core }
 
-// leaderless is for how many election timeouts root must have had no leader before it is taken to have no quorum.
-const leaderless = 3
+// leaderlessElections is for how many election timeouts root must have had no leader before it is taken to have no quorum.
+const leaderlessElections = 3
 
 // AdmitRequest is a broker that asks to join, as it describes itself.
 type AdmitRequest struct {
@@ -49,21 +49,21 @@ type Admission struct {
 // member. Errors: storage.ErrFolderRefused (the broker was removed, or its disk was cloned or rolled back), storage.ErrConflict (it does not understand the
 // cluster's level), storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable (at once if root has had no leader for a while), storage.ErrOutcomeUnknown.
 func (c Brokers) Admit(ctx context.Context, req AdmitRequest) (Admission, error) {
-	a, err := c.admit(ctx, req)
+	a, err := c.admitBroker(ctx, req)
 	if err != nil {
 		return Admission{}, fmt.Errorf("admit broker %s: %w", req.Broker, err)
 	}
 	return a, nil
 }
 
-func (c Brokers) admit(ctx context.Context, req AdmitRequest) (Admission, error) {
+func (c Brokers) admitBroker(ctx context.Context, req AdmitRequest) (Admission, error) {
 	if req.Addresses["raft"] == "" {
 		return Admission{}, fmt.Errorf("it names no raft address: %w", storage.ErrInvalid)
 	}
-	if c.core.root.leader.Load() == 0 && time.Since(time.Unix(0, c.core.root.since.Load())) > leaderless*c.core.cfg.ElectionTimeout {
+	if c.core.root.leader.Load() == 0 && time.Since(time.Unix(0, c.core.root.since.Load())) > leaderlessElections*c.core.cfg.ElectionTimeout {
 		return Admission{}, fmt.Errorf("the metadata's voters have no quorum: %w", storage.ErrUnavailable)
 	}
-	if err := c.core.drawNonce(&req.Nonce); err != nil {
+	if err := c.core.fillNonce(&req.Nonce); err != nil {
 		return Admission{}, err
 	}
 	if l := c.core.root.state.Load().Level; req.Boot > 0 && req.Level < l {
@@ -103,7 +103,7 @@ func (c Brokers) addToRoot(ctx context.Context, b root.Broker) error {
 	ctx, cancel := c.core.host.Bounded(ctx)
 	defer cancel()
 	for {
-		err := c.core.failed()
+		err := c.core.checkRunning()
 		if err != nil {
 			return err
 		}
@@ -162,7 +162,7 @@ func (c Brokers) RemoveBroker(ctx context.Context, id storage.BrokerID) error {
 
 func (c Brokers) removeBroker(ctx context.Context, id storage.BrokerID) error {
 	groups := c.core.Reconciler.ReadAllMembers(ctx)
-	if all := c.core.replicas(); len(groups) < len(all) {
+	if all := c.core.listReplicas(); len(groups) < len(all) {
 		return fmt.Errorf("%d of %d metadata groups do not answer: %w", len(all)-len(groups), len(all), storage.ErrUnavailable)
 	}
 	if !voters.MayRemove(id, slices.Collect(maps.Values(groups))) {

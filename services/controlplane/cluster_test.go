@@ -103,7 +103,7 @@ func (cl *cluster) probe(ctx context.Context, b storage.BrokerID, group uint64, 
 }
 
 // tell asks all others what they know of a broker.
-func (cl *cluster) tell(ctx context.Context, b storage.BrokerID) (told reconciler.Told, err error) {
+func (cl *cluster) tell(ctx context.Context, b storage.BrokerID) (told reconciler.Assignment, err error) {
 	var others []*ControlPlane
 	cl.set(func() {
 		for _, p := range cl.nodes {
@@ -162,8 +162,8 @@ func (cl *cluster) add() *peer {
 	}
 	p := &peer{cl: cl, id: storage.BrokerID(0x1111_0000_0000_0000 * uint64(n+1)), zone: fmt.Sprintf("z%d", n%3), cfg: Config{
 		Dir: filepath.Join(cl.t.TempDir(), "raft"), RaftAddress: address, Vnodes: 4, ElectionTimeout: 300 * time.Millisecond,
-		CommandTimeout: 10 * time.Second, FoundingBrokers: 3}}
-	p.new = Identity{Cluster: cl.id, Broker: p.id, Founding: n == 0, Joining: n > 0}
+		CommandTimeout: 10 * time.Second, InitialBrokers: 3}}
+	p.new = Identity{Cluster: cl.id, Broker: p.id, Bootstrapping: n == 0, Joining: n > 0}
 	if cl.settings != nil {
 		cl.settings(&p.cfg)
 	}
@@ -177,7 +177,7 @@ func (p *peer) start() error {
 	ctx, cancel := context.WithTimeout(p.cl.t.Context(), time.Minute)
 	defer cancel()
 	id := p.new
-	if !id.Founding {
+	if !id.Bootstrapping {
 		for _, o := range p.cl.controlPlanes() {
 			patience := time.Minute
 			if !id.Joining {
@@ -199,7 +199,7 @@ func (p *peer) start() error {
 	}
 	cp, err := Open(ctx, p.cfg, id, Deps{Logger: slog.New(slog.NewTextHandler(p.cl.t.Output(), nil)).With("node", p.id), Addresses: p.cl,
 		Alive: p.cl.alive, Absent: p.cl.absent, TLS: p.cl.tls, Attributes: map[string]string{"zone": p.zone}, Probe: p.cl.probe, Level: p.cl.level,
-		Ask: func(ctx context.Context) (reconciler.Told, error) { return p.cl.tell(ctx, p.id) }})
+		Ask: func(ctx context.Context) (reconciler.Assignment, error) { return p.cl.tell(ctx, p.id) }})
 	if err != nil {
 		return err
 	}
@@ -212,7 +212,7 @@ func (p *peer) start() error {
 	if err := cp.Register(ctx, p.boot, uint64(p.boot), map[string]string{"api": "127.0.0.1:1", "rpc": "127.0.0.1:2"}); err != nil {
 		return err
 	}
-	p.new.Founding, p.new.Joining = false, false
+	p.new.Bootstrapping, p.new.Joining = false, false
 	return nil
 }
 
@@ -677,7 +677,7 @@ func TestGroupWithoutQuorumKeepsOnlyItsTopicsAway(t *testing.T) {
 	}
 	cl.start(third)
 	st := third.cp.Status()
-	if !st.Ready || st.Unled == 0 || st.Unled > len(lost) {
+	if !st.Ready || st.Leaderless == 0 || st.Leaderless > len(lost) {
 		t.Fatalf("%d of %d groups have lost their quorum: %+v", len(lost), len(st.Vnodes), st)
 	}
 	served := 0
@@ -692,7 +692,7 @@ func TestGroupWithoutQuorumKeepsOnlyItsTopicsAway(t *testing.T) {
 		t.Fatal("every group is lost: nothing was tried")
 	}
 	cl.start(a) // and the others come back by themselves
-	within(t, 2*time.Minute, func() bool { return third.cp.Status().Unled == 0 }, func() string { return fmt.Sprintf("%+v", third.cp.Status()) })
+	within(t, 2*time.Minute, func() bool { return third.cp.Status().Leaderless == 0 }, func() string { return fmt.Sprintf("%+v", third.cp.Status()) })
 }
 
 // unseen has the others reach a broker no more, and have missed it for long; or ends that.
@@ -938,7 +938,7 @@ func TestShrinkWhileRead(t *testing.T) {
 	t.Cleanup(func() { cancel(); readers.Wait() })
 	for _, p := range cl.nodes[:2] {
 		cp := p.cp
-		for _, r := range cp.replicas() {
+		for _, r := range cp.listReplicas() {
 			for range 4 {
 				readers.Go(func() {
 					for ctx.Err() == nil {

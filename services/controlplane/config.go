@@ -26,9 +26,9 @@ type Config struct {
 	RaftAddress string
 	// RaftAdvertise is host:port under which the others reach this broker. Default: the address that it listens on.
 	RaftAdvertise string
-	// FoundingBrokers is how many brokers the founding list names: the first replication factor is the lower of it and 3. Only a
+	// InitialBrokers is how many brokers the founding list names: the first replication factor is the lower of it and 3. Only a
 	// founding reads it. Default 1.
-	FoundingBrokers int
+	InitialBrokers int
 	// ReplaceAfter is how long a broker must be away (Deps.Absent) before its part in metadata groups is given to another one; at
 	// least 1 s. Default 10 min.
 	ReplaceAfter time.Duration
@@ -53,8 +53,8 @@ func (c Config) withDefaults() Config {
 	if c.Vnodes == 0 {
 		c.Vnodes = 16
 	}
-	if c.FoundingBrokers == 0 {
-		c.FoundingBrokers = 1
+	if c.InitialBrokers == 0 {
+		c.InitialBrokers = 1
 	}
 	if c.ReplaceAfter == 0 {
 		c.ReplaceAfter = 10 * time.Minute
@@ -74,7 +74,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-func (c Config) host() raft.Config {
+func (c Config) raftConfig() raft.Config {
 	return raft.Config{Dir: c.Dir, Address: c.RaftAddress, Advertise: c.RaftAdvertise, ElectionTimeout: c.ElectionTimeout, SnapshotEntries: c.SnapshotEntries,
 		CommandTimeout: c.CommandTimeout}
 }
@@ -97,8 +97,8 @@ func (c Config) Validate() error {
 			fault("advertised raft address %q: want host:port", c.RaftAdvertise)
 		}
 	}
-	if c.FoundingBrokers < 1 || c.FoundingBrokers > root.MaxBrokers {
-		fault("founding brokers %d: want 1 to %d", c.FoundingBrokers, root.MaxBrokers)
+	if c.InitialBrokers < 1 || c.InitialBrokers > root.MaxBrokers {
+		fault("founding brokers %d: want 1 to %d", c.InitialBrokers, root.MaxBrokers)
 	}
 	if c.ReplaceAfter < time.Second {
 		fault("replace after %v: want at least 1s", c.ReplaceAfter)
@@ -125,9 +125,9 @@ func (c Config) Validate() error {
 type Identity struct {
 	Cluster storage.ClusterID
 	Broker  storage.BrokerID
-	// Founding allows this start to found the cluster, or to finish a founding that a crash cut short. The marker must lose
+	// Bootstrapping allows this start to found the cluster, or to finish a founding that a crash cut short. The marker must lose
 	// it once Register has returned: from then on a folder without its root group is refused and never founded anew.
-	Founding bool
+	Bootstrapping bool
 	// Joining allows a folder that has never been used to join: the broker was admitted (Admit, on a member) and its replicas are
 	// made by the others' logs. The marker must lose it once Register has returned, as Founding.
 	Joining bool
@@ -138,7 +138,7 @@ type Identity struct {
 	Start metadata.Nonce
 }
 
-func (id Identity) host() raft.Identity {
+func (id Identity) raftIdentity() raft.Identity {
 	return raft.Identity{Cluster: id.Cluster, Broker: id.Broker, Joining: id.Joining, Generation: id.Generation}
 }
 
@@ -160,7 +160,7 @@ type Deps struct {
 	// says that the broker runs, and its build can tell no more. ctx bounds it. Default: Alive is believed.
 	Probe func(ctx context.Context, b storage.BrokerID, group uint64, number uint32) (storage.Boot, error)
 	// Ask asks the other brokers of the cluster, all that this one ever knew, for its numbers: ControlPlane.Numbers there answers. Default: nobody is asked.
-	Ask func(ctx context.Context) (reconciler.Told, error)
+	Ask func(ctx context.Context) (reconciler.Assignment, error)
 	// Absent is how long a broker has been away, 0 while it is there. It must not block. Default: none is ever away.
 	Absent func(storage.BrokerID) time.Duration
 	// ChooseVoters picks n of the candidates, those that vote already included, for a Raft group. It must be deterministic.
@@ -179,10 +179,10 @@ type Deps struct {
 	Rand io.Reader
 	// Level is the highest level that this process understands. Default storage.CurrentLevel.
 	Level storage.Level
-	// Raised is told the cluster's level at each start, when it rises, and when something above Level is met. It makes the level durable where an older process looks first. Default: nobody is told.
-	Raised func(storage.Level) error
+	// SaveLevel is told the cluster's level at each start, when it rises, and when something above Level is met. It makes the level durable where an older process looks first. Default: nobody is told.
+	SaveLevel func(storage.Level) error
 }
 
-func (d Deps) host() raft.Deps {
+func (d Deps) raftDeps() raft.Deps {
 	return raft.Deps{Logger: d.Logger, Addresses: d.Addresses, TLS: d.TLS, Level: d.Level}
 }

@@ -45,7 +45,7 @@ func (c *Core) probeLeader(ctx context.Context, r *vnodeReplica) {
 		}
 		wait /= 100
 		if !r.stale.Swap(true) {
-			c.published() // ends the long polls
+			c.notifyAllWatchers() // ends the long polls
 		}
 	}
 }

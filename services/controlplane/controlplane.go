@@ -77,25 +77,25 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps) (*ControlPlan
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("open control plane: %w", err)
 	}
-	if id.Broker == 0 || id.Cluster.IsZero() || id.Founding && id.Joining {
+	if id.Broker == 0 || id.Cluster.IsZero() || id.Bootstrapping && id.Joining {
 		return nil, fmt.Errorf("open control plane: no broker or cluster id, or both founding and joining: %w", storage.ErrInvalid)
 	}
 	c := newControlPlane(cfg, id, deps)
 	var err error
 	c.start = id.Start
-	if err = c.drawNonce(&c.start); err != nil {
+	if err = c.fillNonce(&c.start); err != nil {
 		return nil, fmt.Errorf("open control plane: %w", err)
 	}
 	// First of all, and without writing a byte: is this folder from the future, or not ours?
-	fresh, err := raft.InspectFolder(c.cfg.Dir, id.host(), c.deps.Level)
+	fresh, err := raft.InspectFolder(c.cfg.Dir, id.raftIdentity(), c.deps.Level)
 	if err != nil {
 		return nil, fmt.Errorf("open control plane: %w", err)
 	}
-	if fresh && !id.Founding && !id.Joining {
+	if fresh && !id.Bootstrapping && !id.Joining {
 		return nil, fmt.Errorf("open control plane: %s holds no metadata of broker %s, which has been part of a cluster before: %w",
 			c.cfg.Dir, id.Broker, storage.ErrFolderRefused)
 	}
-	if c.host, err = raft.Open(ctx, c.cfg.host(), id.host(), c.deps.host(), c.events()); err != nil {
+	if c.host, err = raft.Open(ctx, c.cfg.raftConfig(), id.raftIdentity(), c.deps.raftDeps(), c.raftEvents()); err != nil {
 		return nil, fmt.Errorf("open control plane: %w", err)
 	}
 	if err := c.openRoot(ctx); err != nil {
@@ -105,8 +105,8 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps) (*ControlPlan
 	return c, nil
 }
 
-// Holder says which cluster and broker the metadata in a folder is of; empty if there is none.
-func Holder(dir string) (string, error) {
+// ReadDirOwner says which cluster and broker the metadata in a folder is of; empty if there is none.
+func ReadDirOwner(dir string) (string, error) {
 	line, err := os.ReadFile(filepath.Join(dir, raft.IdentityFile))
 	if errors.Is(err, fs.ErrNotExist) {
 		return "", nil
@@ -140,9 +140,9 @@ func newControlPlane(cfg Config, id Identity, deps Deps) *ControlPlane {
 	return cp
 }
 
-// events are what the library's calls lead to.
-func (c *Core) events() raft.Events {
-	return raft.Events{Leader: c.leaderChanged, Members: c.Reconciler.Invalidate, Deleted: c.Reconciler.OnReplicaRemoved, Recorded: c.recordedAddress,
+// raftEvents are what the library's calls lead to.
+func (c *Core) raftEvents() raft.Events {
+	return raft.Events{Leader: c.leaderChanged, Members: c.Reconciler.Invalidate, Deleted: c.Reconciler.OnReplicaRemoved, Recorded: c.registeredAddress,
 		Owner: func(replica uint64) (storage.BrokerID, bool) { return ownerOf(c.root.state.Load(), replica) }}
 }
 
@@ -159,8 +159,8 @@ func (d Deps) withDefaults() Deps {
 	if d.Level == 0 {
 		d.Level = storage.CurrentLevel
 	}
-	if d.Raised == nil {
-		d.Raised = func(storage.Level) error { return nil }
+	if d.SaveLevel == nil {
+		d.SaveLevel = func(storage.Level) error { return nil }
 	}
 	if d.Alive == nil {
 		d.Alive = func(storage.BrokerID) bool { return true }
@@ -181,7 +181,7 @@ func (d Deps) withDefaults() Deps {
 func (c *Core) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return c.Reconciler.Run(ctx) })
-	g.Go(func() error { return c.keepSettling(ctx) })
+	g.Go(func() error { return c.awaitVnodesLoop(ctx) })
 	g.Go(func() error {
 		return nil
 	})
@@ -198,18 +198,18 @@ func (c *Core) Run(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-c.closed:
-			return errEnd // ends the loop too
+			return errClosed // ends the loop too
 		case <-c.stopped:
 			return c.stopErr
 		}
 	})
-	if err := g.Wait(); !errors.Is(err, errEnd) {
+	if err := g.Wait(); !errors.Is(err, errClosed) {
 		return err
 	}
 	return nil
 }
 
-var errEnd = errors.New("closed")
+var errClosed = errors.New("closed")
 
 // Close stops the replicas and the Raft host. What was answered is durable already. Calls under way fail with storage.ErrClosed.
 func (c *Core) Close() error {
@@ -225,7 +225,7 @@ func (c *Core) stop(err error) {
 	c.stopOnce.Do(func() {
 		if errors.Is(err, storage.ErrNewerFormat) {
 			// So that the next start of this build refuses before it touches anything.
-			if werr := errors.Join(c.deps.Raised(c.deps.Level+1), raft.WriteLevel(c.cfg.Dir, c.deps.Level+1)); werr != nil {
+			if werr := errors.Join(c.deps.SaveLevel(c.deps.Level+1), raft.WriteLevel(c.cfg.Dir, c.deps.Level+1)); werr != nil {
 				c.log.Warn("the level could not be recorded", "err", werr)
 			}
 		}
@@ -234,8 +234,8 @@ func (c *Core) stop(err error) {
 	})
 }
 
-// failed returns why no call can succeed any more, or nil.
-func (c *Core) failed() error {
+// checkRunning returns why no call can succeed any more, or nil.
+func (c *Core) checkRunning() error {
 	select {
 	case <-c.stopped:
 		return c.stopErr

@@ -41,7 +41,7 @@ func newNode(t *testing.T) *node {
 		t: t,
 		cfg: Config{Dir: filepath.Join(t.TempDir(), "raft"), Vnodes: 4, ElectionTimeout: 200 * time.Millisecond,
 			CommandTimeout: 20 * time.Second},
-		id:   Identity{Cluster: storage.ClusterID{1, 2, 3}, Broker: 0xfedcba9876543210, Founding: true},
+		id:   Identity{Cluster: storage.ClusterID{1, 2, 3}, Broker: 0xfedcba9876543210, Bootstrapping: true},
 		deps: Deps{Logger: slog.New(slog.NewTextHandler(t.Output(), nil))},
 	}
 }
@@ -66,7 +66,7 @@ func (n *node) start() *ControlPlane {
 	if err := c.Register(n.t.Context(), n.boot, n.group, map[string]string{"api": "127.0.0.1:4040"}); err != nil {
 		n.t.Fatal(err)
 	}
-	n.id.Founding = false
+	n.id.Bootstrapping = false
 	return c
 }
 
@@ -279,7 +279,7 @@ func TestLostReply(t *testing.T) {
 		t.Fatal(err)
 	}
 	// The command is applied, and nobody hears the answer.
-	r, err := c.owner("orders")
+	r, err := c.findShard("orders")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -469,7 +469,7 @@ func TestWatchAndAwait(t *testing.T) {
 	n := newNode(t)
 	c := n.start()
 	ctx := t.Context()
-	waitFor(t, func() bool { return c.Status().Unled == 0 }) // all leaders are known: no more All from them
+	waitFor(t, func() bool { return c.Status().Leaderless == 0 }) // all leaders are known: no more All from them
 	w := c.Watch()
 	<-w.C()
 	if ch := w.Take(); !ch.All {

@@ -43,7 +43,7 @@ func (c ConsumerGroups) expireTopicGroups(ctx context.Context, view *metadata.Vi
 	if fresh, _ := st.PolicyOf(t.Policy); fresh.GroupMaxIdle != cached.GroupMaxIdle {
 		return nil
 	}
-	err = c.core.command(ctx, t.Name, cmd)
+	err = c.core.applyCommand(ctx, t.Name, cmd)
 	if err == nil && deleted > 0 {
 		c.core.log.InfoContext(ctx, "idle consumer groups expired", "topic", t.Name, "groups", deleted)
 	}

@@ -92,9 +92,9 @@ func TestAnotherPortAndHostName(t *testing.T) {
 func TestFoldersThatAreNotOurs(t *testing.T) {
 	inv.Covers(t, "INV-M11", "INV-R11")
 	n := newNode(t)
-	n.id.Founding = false
+	n.id.Bootstrapping = false
 	n.refusedUnchanged(storage.ErrFolderRefused) // an empty folder of a broker that had one
-	n.id.Founding = true
+	n.id.Bootstrapping = true
 	c := n.start()
 	n.create(c, "orders")
 	if _, err := n.open(); !errors.Is(err, storage.ErrFolderRefused) {
@@ -109,7 +109,7 @@ func TestFoldersThatAreNotOurs(t *testing.T) {
 	other.id.Cluster[0]++
 	other.refusedUnchanged(storage.ErrFolderRefused)
 	other = *n
-	other.id.Founding = true // a founding that was done already is not done again
+	other.id.Bootstrapping = true // a founding that was done already is not done again
 	c, err := other.open()
 	if err != nil {
 		t.Fatal(err)
@@ -249,7 +249,7 @@ func TestHigherLevelCommandStopsTheControlPlane(t *testing.T) {
 	n := newNode(t)
 	n.cfg.SnapshotEntries = 10
 	var told storage.Level
-	n.deps.Raised = func(l storage.Level) error {
+	n.deps.SaveLevel = func(l storage.Level) error {
 		told = l
 		return nil
 	}
@@ -257,7 +257,7 @@ func TestHigherLevelCommandStopsTheControlPlane(t *testing.T) {
 	n.create(c, "orders")
 	ran := make(chan error, 1)
 	go func() { ran <- c.Run(t.Context()) }()
-	r, err := c.owner("later")
+	r, err := c.findShard("later")
 	if err != nil {
 		t.Fatal(err)
 	}

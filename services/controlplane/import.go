@@ -24,7 +24,7 @@ const (
 //
 // Its consumer groups come with it, so that nobody can join one before it stands where it stood. One that cannot come keeps no topic away: refused is told of it.
 func (c Topics) ImportTopic(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, groups []metadata.GroupChange, refused func(group string, why error)) (*metadata.Topic, error) {
-	err := c.mayGrow()
+	err := c.checkDiskSpace()
 	if err == nil {
 		err = c.importAll(ctx, t, ranges)
 	}
@@ -48,7 +48,7 @@ func (c Topics) importAll(ctx context.Context, t *metadata.Topic, ranges []*meta
 		b.Closed = nil
 		bare[i] = &b
 	}
-	if err := c.core.command(ctx, t.Name, &metadata.ImportTopic{Topic: t, Ranges: bare}); err != nil {
+	if err := c.core.applyCommand(ctx, t.Name, &metadata.ImportTopic{Topic: t, Ranges: bare}); err != nil {
 		return err
 	}
 	for _, r := range ranges {
@@ -62,7 +62,7 @@ func (c Topics) importAll(ctx context.Context, t *metadata.Topic, ranges []*meta
 				n++
 			}
 			cmd := &metadata.ImportSegments{TopicName: t.Name, Topic: t.UID, Range: r.ID, Have: have, Segments: r.Closed[have : have+n]}
-			if err := c.core.command(ctx, t.Name, cmd); err != nil {
+			if err := c.core.applyCommand(ctx, t.Name, cmd); err != nil {
 				return fmt.Errorf("%d of %d segments of range %s: %w", have, len(r.Closed), r.ID, err)
 			}
 			have += n
@@ -79,7 +79,7 @@ func (c Topics) importGroups(ctx context.Context, name string, groups []metadata
 			size += segmentBytes + len(groups[n].Start)*positionBytes
 			n++
 		}
-		r, err := c.core.owner(name)
+		r, err := c.core.findShard(name)
 		if err != nil {
 			return err
 		}

@@ -17,10 +17,10 @@ type internals struct{ *ControlPlane }
 
 func (c internals) Host() *raft.Host               { return c.host }
 func (c internals) Boot() storage.Boot             { return storage.Boot(c.boot.Load()) }
-func (c internals) Replicas() []raft.LocalReplica  { return c.replicas() }
+func (c internals) Replicas() []raft.LocalReplica  { return c.listReplicas() }
 func (c internals) SetLeader(shard, leader uint64) { c.leaderChanged(shard, leader) }
 func (c internals) Stop(err error)                 { c.stop(err) }
-func (c internals) Err() error                     { return c.failed() }
+func (c internals) Err() error                     { return c.checkRunning() }
 
 func (c internals) CachedVnode(v uint32) *metadata.View { return c.routes.Load().vnode(v).view.Load() }
 
@@ -59,8 +59,8 @@ func Recover(ctx context.Context, cfg Config, id Identity, deps Deps, req recove
 	open := func(ctx context.Context, hostCfg raft.Config, hostDeps raft.Deps) (_ recovery.Node, err error) {
 		c := newControlPlane(Config{Dir: hostCfg.Dir, CommandTimeout: cfg.CommandTimeout}, id, deps)
 		hostCfg.CommandTimeout = c.cfg.CommandTimeout
-		c.host, err = raft.Open(ctx, hostCfg, id.host(), hostDeps, c.events())
+		c.host, err = raft.Open(ctx, hostCfg, id.raftIdentity(), hostDeps, c.raftEvents())
 		return internals{c}, err
 	}
-	return recovery.Run(ctx, recovery.Config{Config: cfg.host(), ID: id.host()}, recovery.Deps{Deps: deps.withDefaults().host(), Open: open}, req)
+	return recovery.Run(ctx, recovery.Config{Config: cfg.raftConfig(), ID: id.raftIdentity()}, recovery.Deps{Deps: deps.withDefaults().raftDeps(), Open: open}, req)
 }

@@ -21,7 +21,7 @@ import (
 func victim(dir string, boot storage.Boot) error {
 	ctx := context.Background()
 	c, err := Open(ctx, Config{Dir: dir, Vnodes: 4, ElectionTimeout: 200 * time.Millisecond},
-		Identity{Cluster: storage.ClusterID{4}, Broker: 0x44, Founding: true}, Deps{})
+		Identity{Cluster: storage.ClusterID{4}, Broker: 0x44, Bootstrapping: true}, Deps{})
 	if err != nil {
 		return err
 	}

@@ -20,7 +20,7 @@ func TestWayBackUntilTheLevelIsRaised(t *testing.T) {
 	n := newNode(t)
 	n.cfg.SnapshotEntries = 10 // so that there are snapshots of each build
 	var told []storage.Level
-	n.deps.Raised = func(l storage.Level) error {
+	n.deps.SaveLevel = func(l storage.Level) error {
 		told = append(told, l)
 		return nil
 	}
@@ -31,7 +31,7 @@ func TestWayBackUntilTheLevelIsRaised(t *testing.T) {
 		for _, of := range []string{"a-", "b-", "c-", "d-", "e-", "f-"} {
 			n.create(c, of+name)
 		}
-		r, err := c.owner(name)
+		r, err := c.findShard(name)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -57,7 +57,7 @@ func TestWayBackUntilTheLevelIsRaised(t *testing.T) {
 		t.Fatalf("when the command that raises the level is answered, told of %v", told[4:])
 	}
 	made := n.create(c, "later")
-	r, err := c.owner("later")
+	r, err := c.findShard("later")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -34,7 +34,7 @@ func (c Policies) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.Policy
 		return root.Policy{}, fmt.Errorf("update policy %.250q: nothing to change: %w", u.Name, storage.ErrInvalid)
 	}
 	cmd := &root.UpdatePolicy{Name: u.Name, Create: u.Create, Change: u.Settings, Unset: u.Unset, Nonce: u.Nonce}
-	if err := c.core.permit(ctx, root.LevelOf(cmd)); err != nil { // before the state is asked, which does not know what is above it
+	if err := c.core.checkFeatureLevel(ctx, root.LevelOf(cmd)); err != nil { // before the state is asked, which does not know what is above it
 		return root.Policy{}, fmt.Errorf("policy %.250q: %w", u.Name, err)
 	}
 	err := c.changePolicies(ctx, u.Name, u.ExpectVersion, func(st *root.State) (_ root.Command, err error) {
@@ -57,7 +57,7 @@ func (c Policies) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.Policy
 // PreviewPolicy reads the state as it is now and as an update would make it, and changes nothing. Errors as UpdatePolicy.
 func (c Policies) PreviewPolicy(ctx context.Context, u PolicyUpdate) (now, next *root.State, err error) {
 	cmd := &root.UpdatePolicy{Name: u.Name, Create: u.Create, Nonce: metadata.Nonce{1}, Change: u.Settings, Unset: u.Unset}
-	if err = c.core.permit(ctx, root.LevelOf(cmd)); err == nil {
+	if err = c.core.checkFeatureLevel(ctx, root.LevelOf(cmd)); err == nil {
 		now, err = c.core.readRoot(ctx)
 	}
 	if err == nil {

@@ -14,7 +14,7 @@ import (
 )
 
 func (c *Core) propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, error) {
-	if err := c.failed(); err != nil {
+	if err := c.checkRunning(); err != nil {
 		return nil, err
 	}
 	b, err := c.host.Propose(ctx, shard, cmd)
@@ -23,7 +23,7 @@ func (c *Core) propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, e
 			return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, rerr)
 		}
 	}
-	stopped := c.failed()
+	stopped := c.checkRunning()
 	switch {
 	case err == nil && len(b) > 0, stopped == nil:
 		return b, err
@@ -49,9 +49,9 @@ func (e *LevelError) Error() string {
 // Unwrap gives the kind.
 func (e *LevelError) Unwrap() error { return storage.ErrConflict }
 
-// permit refuses a command of this level, as a LevelError, while the cluster is below: a replica that does not understand a log entry stops, and so would every broker of an
+// checkFeatureLevel refuses a command of this level, as a LevelError, while the cluster is below: a replica that does not understand a log entry stops, and so would every broker of an
 // older build.
-func (c *Core) permit(ctx context.Context, needs storage.Level) error {
+func (c *Core) checkFeatureLevel(ctx context.Context, needs storage.Level) error {
 	if needs <= max(c.root.state.Load().Level, storage.FirstLevel) {
 		return nil
 	}
@@ -63,7 +63,7 @@ func (c *Core) permit(ctx context.Context, needs storage.Level) error {
 }
 
 func (c *Core) proposeRoot(ctx context.Context, cmd root.Command) (root.Result, error) {
-	if err := c.permit(ctx, root.LevelOf(cmd)); err != nil {
+	if err := c.checkFeatureLevel(ctx, root.LevelOf(cmd)); err != nil {
 		return root.Result{}, err
 	}
 	b, err := root.Encode(cmd)
@@ -106,7 +106,7 @@ func rootError(res root.Result) error {
 }
 
 func (c *Core) proposeVnode(ctx context.Context, r *vnodeReplica, cmd metadata.Command, rng storage.RangeID) (metadata.Result, error) {
-	if err := c.permit(ctx, metadata.LevelOf(cmd)); err != nil {
+	if err := c.checkFeatureLevel(ctx, metadata.LevelOf(cmd)); err != nil {
 		return metadata.Result{}, err
 	}
 	// The cluster's level is on record in root. A vnode is told of it by whoever has the next command for it.
@@ -133,13 +133,13 @@ func (c *Core) proposeToVnode(ctx context.Context, r *vnodeReplica, cmd metadata
 	return metadata.DecodeResult(b, rng)
 }
 
-func (c *Core) command(ctx context.Context, name string, cmd metadata.Command) error {
-	_, err := c.segmentCommand(ctx, name, cmd, storage.RangeID{})
+func (c *Core) applyCommand(ctx context.Context, name string, cmd metadata.Command) error {
+	_, err := c.applyRangeCommand(ctx, name, cmd, storage.RangeID{})
 	return err
 }
 
-func (c *Core) segmentCommand(ctx context.Context, name string, cmd metadata.Command, rng storage.RangeID) (metadata.Result, error) {
-	r, err := c.owner(name)
+func (c *Core) applyRangeCommand(ctx context.Context, name string, cmd metadata.Command, rng storage.RangeID) (metadata.Result, error) {
+	r, err := c.findShard(name)
 	if err != nil {
 		return metadata.Result{}, err
 	}
@@ -189,7 +189,7 @@ func (c *Core) NewNonce() (metadata.Nonce, error) {
 	return n, nil
 }
 
-func (c *Core) drawNonce(n *metadata.Nonce) (err error) {
+func (c *Core) fillNonce(n *metadata.Nonce) (err error) {
 	if n.IsZero() {
 		*n, err = c.NewNonce()
 	}

@@ -15,7 +15,7 @@ import (
 
 // readTopic also returns the view that it read, even if that lacks the topic.
 func (c *Core) readTopic(ctx context.Context, name string) (v *metadata.View, _ *metadata.Topic, err error) {
-	r, err := c.owner(name)
+	r, err := c.findShard(name)
 	if err == nil {
 		v, err = c.readVnode(ctx, r)
 	}
@@ -95,12 +95,12 @@ func (c *Core) readVnode(ctx context.Context, r *vnodeReplica) (*metadata.View, 
 }
 
 func (c *Core) read(ctx context.Context, shard uint64) (any, error) {
-	if err := c.failed(); err != nil {
+	if err := c.checkRunning(); err != nil {
 		return nil, err
 	}
 	v, err := c.host.Read(ctx, shard)
 	if err != nil {
-		if stopped := c.failed(); stopped != nil {
+		if stopped := c.checkRunning(); stopped != nil {
 			return nil, stopped
 		}
 		return nil, err
@@ -111,8 +111,8 @@ func (c *Core) read(ctx context.Context, shard uint64) (any, error) {
 // Watch begins to collect changes of all topics of this broker's vnodes. The first Take says All. Close it when done.
 func (c *Core) Watch() *watch.Watcher { return c.changes.Watch() }
 
-// published wakes everybody who waits for a topic or a group.
-func (c *Core) published() {
+// notifyAllWatchers wakes everybody who waits for a topic or a group.
+func (c *Core) notifyAllWatchers() {
 	c.changes.PublishAll()
 	c.groupChanges.PublishAll()
 }

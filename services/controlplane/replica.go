@@ -25,7 +25,7 @@ type rootReplica struct {
 }
 
 func (r *rootReplica) create(uint64, uint64) sm.IConcurrentStateMachine {
-	return r.Adapt(rootApplier{root.New(r.c.deps.Level), r}, r.c.stop, r.c.failed)
+	return r.Adapt(rootApplier{root.New(r.c.deps.Level), r}, r.c.stop, r.c.checkRunning)
 }
 
 // publish makes a state the one that everybody reads.
@@ -40,10 +40,10 @@ func (r *rootReplica) publish(st *root.State) {
 	r.c.roots.Fire()
 }
 
-// noteLevel records the cluster's level in the folder, so that a build that does not know it refuses the folder.
-func (r *rootReplica) noteLevel(before, st *root.State) {
+// saveFeatureLevel records the cluster's level in the folder, so that a build that does not know it refuses the folder.
+func (r *rootReplica) saveFeatureLevel(before, st *root.State) {
 	if st.Level > 0 && st.Level != before.Level {
-		if err := errors.Join(r.c.deps.Raised(st.Level), raft.WriteLevel(r.c.cfg.Dir, st.Level)); err != nil {
+		if err := errors.Join(r.c.deps.SaveLevel(st.Level), raft.WriteLevel(r.c.cfg.Dir, st.Level)); err != nil {
 			r.c.log.Warn("the level could not be recorded", "err", err)
 		}
 	}
@@ -64,7 +64,7 @@ type vnodeReplica struct {
 }
 
 func (r *vnodeReplica) create(uint64, uint64) sm.IConcurrentStateMachine {
-	return r.Adapt(&vnodeApplier{Machine: metadata.New(r.c.deps.Level), r: r}, r.c.stop, r.c.failed)
+	return r.Adapt(&vnodeApplier{Machine: metadata.New(r.c.deps.Level), r: r}, r.c.stop, r.c.checkRunning)
 }
 
 // rootApplier implements raft.Machine. It makes a new feature level durable before the state is published.
@@ -76,7 +76,7 @@ type rootApplier struct {
 func (m rootApplier) Apply(cmd []byte) (sm.Result, error) {
 	before := m.State()
 	res, err := m.Machine.Apply(cmd)
-	m.r.noteLevel(before, m.State())
+	m.r.saveFeatureLevel(before, m.State())
 	if err != nil {
 		return sm.Result{}, err
 	}
@@ -88,7 +88,7 @@ func (m rootApplier) Restore(in io.Reader) error {
 	if err := m.Machine.Restore(in); err != nil {
 		return err
 	}
-	m.r.noteLevel(before, m.State())
+	m.r.saveFeatureLevel(before, m.State())
 	return nil
 }
 
@@ -133,7 +133,7 @@ func (m *vnodeApplier) NotifyApplied() {
 
 func (m *vnodeApplier) State() *metadata.View    { return m.View() }
 func (m *vnodeApplier) Publish(v *metadata.View) { m.r.view.Store(v) }
-func (m *vnodeApplier) NotifyAll()               { m.r.c.published() }
+func (m *vnodeApplier) NotifyAll()               { m.r.c.notifyAllWatchers() }
 
 func (m *vnodeApplier) Capture(override *metadata.View) func(io.Writer) error {
 	return cmp.Or(override, m.View()).WriteSnapshot

@@ -94,7 +94,7 @@ func (c *Core) Vnodes() []uint32 {
 // answered. A change of leadership wakes every Watcher with All.
 func (c *Core) Leader(vnode uint32) bool {
 	r := c.routes.Load().vnode(vnode)
-	return r != nil && c.own(r.leader.Load())
+	return r != nil && c.isLocalReplica(r.leader.Load())
 }
 
 // LeaderOf is the broker that leads a vnode's group, its coordinator, as far as this one knows; false while none is known.
@@ -106,15 +106,15 @@ func (c *Core) LeaderOf(vnode uint32) (storage.BrokerID, bool) {
 	return c.brokerOf(r.leader.Load())
 }
 
-// own reports whether a Raft id is that of a replica of this broker.
-func (c *Core) own(replica uint64) bool {
+// isLocalReplica reports whether a Raft id is that of a replica of this broker.
+func (c *Core) isLocalReplica(replica uint64) bool {
 	_, ok := voters.Of(c.id.Broker, replica)
 	return ok
 }
 
 // brokerOf is whose replica this is, by what root has recorded.
 func (c *Core) brokerOf(replica uint64) (storage.BrokerID, bool) {
-	if c.own(replica) {
+	if c.isLocalReplica(replica) {
 		return c.id.Broker, true
 	}
 	return ownerOf(c.root.state.Load(), replica)
@@ -172,12 +172,12 @@ func (c *Core) leaderChanged(shard, leader uint64) {
 	if r := c.routes.Load().vnode(uint32(shard - raft.VnodeShard)); r != nil {
 		r.leader.Store(leader)
 		c.Reconciler.Invalidate(shard)
-		c.published()
+		c.notifyAllWatchers()
 	}
 }
 
-// owner returns the replica that serves a name. storage.ErrUnavailable before Register.
-func (c *Core) owner(name string) (*vnodeReplica, error) {
+// findShard returns the replica that serves a name. storage.ErrUnavailable before Register.
+func (c *Core) findShard(name string) (*vnodeReplica, error) {
 	r := c.routes.Load().find(name)
 	if r == nil || !r.started.Load() {
 		return nil, fmt.Errorf("the vnode of this name is not running here: %w", storage.ErrUnavailable)
@@ -185,8 +185,8 @@ func (c *Core) owner(name string) (*vnodeReplica, error) {
 	return r, nil
 }
 
-// replicas are the groups that run here: root, then the vnodes.
-func (c *Core) replicas() []raft.LocalReplica {
+// listReplicas are the groups that run here: root, then the vnodes.
+func (c *Core) listReplicas() []raft.LocalReplica {
 	var out []raft.LocalReplica
 	if c.root.started.Load() {
 		out = append(out, raft.LocalReplica{Shard: raft.RootShard, Vnode: -1, Leader: c.root.leader.Load(), Applied: c.root.Applied.Load()})
@@ -199,8 +199,8 @@ func (c *Core) replicas() []raft.LocalReplica {
 	return out
 }
 
-// recordedAddress is where a broker listened for Raft when it registered or was admitted.
-func (c *Core) recordedAddress(b storage.BrokerID) (string, bool) {
+// registeredAddress is where a broker listened for Raft when it registered or was admitted.
+func (c *Core) registeredAddress(b storage.BrokerID) (string, bool) {
 	rec, ok := c.root.state.Load().Broker(b)
 	if !ok || rec.Addresses["raft"] == "" {
 		return "", false

@@ -18,7 +18,7 @@ func (c Segments) OpenSegment(ctx context.Context, cmd metadata.OpenSegment) (*m
 	if cmd.Time == 0 {
 		cmd.Time = c.core.now()
 	}
-	res, err := c.core.segmentCommand(ctx, cmd.TopicName, &cmd, cmd.Range)
+	res, err := c.core.applyRangeCommand(ctx, cmd.TopicName, &cmd, cmd.Range)
 	if err != nil {
 		return nil, fmt.Errorf("open segment %s: %w", storage.SegmentID{Range: cmd.Range, Seq: cmd.Seq}, err)
 	}
@@ -44,7 +44,7 @@ func (c Segments) SealSegment(ctx context.Context, cmd metadata.SealSegment) (Se
 		next.Time = cmd.Time
 		cmd.Next = &next
 	}
-	res, err := c.core.segmentCommand(ctx, cmd.TopicName, &cmd, cmd.Segment.Range)
+	res, err := c.core.applyRangeCommand(ctx, cmd.TopicName, &cmd, cmd.Segment.Range)
 	s := Sealed{Segment: res.Segment, Next: res.Next, Already: res.Already}
 	if err != nil {
 		return s, fmt.Errorf("seal segment %s: %w", cmd.Segment, err)
@@ -56,7 +56,7 @@ func (c Segments) SealSegment(ctx context.Context, cmd metadata.SealSegment) (Se
 // storage.ErrConflict (the replicas have changed, or the step does not fit: re-read) the segment is what is recorded. Other errors
 // as OpenSegment.
 func (c Segments) UpdateReplicas(ctx context.Context, cmd metadata.UpdateReplicas) (*metadata.Segment, error) {
-	res, err := c.core.segmentCommand(ctx, cmd.TopicName, &cmd, cmd.Segment.Range)
+	res, err := c.core.applyRangeCommand(ctx, cmd.TopicName, &cmd, cmd.Segment.Range)
 	if err != nil {
 		return res.Segment, fmt.Errorf("update replicas of segment %s: %w", cmd.Segment, err)
 	}
@@ -69,7 +69,7 @@ func (c Segments) ResolveSegment(ctx context.Context, cmd metadata.ResolveSegmen
 	if cmd.Time == 0 {
 		cmd.Time = c.core.now()
 	}
-	res, err := c.core.segmentCommand(ctx, cmd.TopicName, &cmd, cmd.Segment.Range)
+	res, err := c.core.applyRangeCommand(ctx, cmd.TopicName, &cmd, cmd.Segment.Range)
 	if err != nil {
 		return res.Segment, fmt.Errorf("resolve segment %s: %w", cmd.Segment, err)
 	}

@@ -17,7 +17,7 @@ import (
 
 // openRoot starts root's replica and founds the cluster where that is due.
 func (c *Core) openRoot(ctx context.Context) error {
-	if err := c.host.Start(raft.RootShard, c.id.Founding, c.id.Founding, c.root.create); err != nil {
+	if err := c.host.Start(raft.RootShard, c.id.Bootstrapping, c.id.Bootstrapping, c.root.create); err != nil {
 		return fmt.Errorf("start root: %w", err)
 	}
 	c.root.started.Store(true)
@@ -27,7 +27,7 @@ func (c *Core) openRoot(ctx context.Context) error {
 		return fmt.Errorf("read root: %w", err)
 	}
 	if !st.Founded() {
-		if st, err = c.found(ctx); err != nil {
+		if st, err = c.bootstrapCluster(ctx); err != nil {
 			return err
 		}
 	}
@@ -46,7 +46,7 @@ func (c *Core) openRoot(ctx context.Context) error {
 // awaitRoot reads root as soon as it has a quorum.
 func (c *Core) awaitRoot(ctx context.Context) (st *root.State, err error) {
 	err = c.Reconciler.WithRejoin(ctx, func(ctx context.Context) error {
-		return c.patiently(ctx, "root", func() error {
+		return c.retryUntilQuorum(ctx, "root", func() error {
 			st, err = c.readRoot(ctx)
 			return err
 		})
@@ -54,12 +54,12 @@ func (c *Core) awaitRoot(ctx context.Context) (st *root.State, err error) {
 	return st, err
 }
 
-// patiently repeats a read at the start of a broker while its group has no quorum: the other brokers may start later than this one,
+// retryUntilQuorum repeats a read at the start of a broker while its group has no quorum: the other brokers may start later than this one,
 // so only ctx ends the wait.
-func (c *Core) patiently(ctx context.Context, group string, read func() error) error {
+func (c *Core) retryUntilQuorum(ctx context.Context, group string, read func() error) error {
 	for warned := false; ; {
 		err := read()
-		if err == nil || ctx.Err() != nil || c.failed() != nil || !errors.Is(err, storage.ErrUnavailable) {
+		if err == nil || ctx.Err() != nil || c.checkRunning() != nil || !errors.Is(err, storage.ErrUnavailable) {
 			return err
 		}
 		if !warned {
@@ -69,8 +69,8 @@ func (c *Core) patiently(ctx context.Context, group string, read func() error) e
 	}
 }
 
-func (c *Core) found(ctx context.Context) (*root.State, error) {
-	if !c.id.Founding {
+func (c *Core) bootstrapCluster(ctx context.Context) (*root.State, error) {
+	if !c.id.Bootstrapping {
 		return nil, fmt.Errorf("root knows no cluster, and this start may not found one: %w", storage.ErrFolderRefused)
 	}
 	nonce, err := c.NewNonce()
@@ -78,7 +78,7 @@ func (c *Core) found(ctx context.Context) (*root.State, error) {
 		return nil, err
 	}
 	res, err := c.proposeRoot(ctx, &root.Found{Cluster: c.id.Cluster, Vnodes: c.cfg.Vnodes, Broker: c.id.Broker, Level: c.deps.Level,
-		Nonce: nonce, Brokers: c.foundingBrokers()})
+		Nonce: nonce, Brokers: c.initialBrokerCount()})
 	if err != nil {
 		return nil, fmt.Errorf("found the cluster: %w", err)
 	}
@@ -93,12 +93,12 @@ func (c *Core) found(ctx context.Context) (*root.State, error) {
 	return st, nil
 }
 
-// foundingBrokers is 0 for one, which is what a log of before there were more says.
-func (c *Core) foundingBrokers() int {
-	if c.cfg.FoundingBrokers == 1 {
+// initialBrokerCount is 0 for one, which is what a log of before there were more says.
+func (c *Core) initialBrokerCount() int {
+	if c.cfg.InitialBrokers == 1 {
 		return 0
 	}
-	return c.cfg.FoundingBrokers
+	return c.cfg.InitialBrokers
 }
 
 // Register announces this start of the broker to root, then starts this broker's replicas of all vnodes, and returns when each answers; one whose group
@@ -116,7 +116,7 @@ func (c *Core) Register(ctx context.Context, boot storage.Boot, journalGroup uin
 	if storage.Boot(c.boot.Load()) != boot || boot == 0 {
 		register := &root.RegisterBroker{ID: c.id.Broker, Boot: boot, JournalGroup: journalGroup, Nonce: c.start,
 			Addresses: all, Attributes: c.deps.Attributes, AdvertisedLevel: c.deps.Level, Time: c.now()}
-		err := c.patiently(ctx, "root", func() error {
+		err := c.retryUntilQuorum(ctx, "root", func() error {
 			res, err := c.proposeRoot(ctx, register)
 			if errors.Is(err, storage.ErrOutcomeUnknown) {
 				return fmt.Errorf("%w: %w", storage.ErrUnavailable, err) // the same again is the same intent
@@ -172,11 +172,11 @@ func (c *Core) startVnodes(ctx context.Context) error {
 	c.Reconciler.RefreshSnapshots(ctx)
 	err := c.Reconciler.WithRejoin(ctx, func(ctx context.Context) error {
 		patience, cancel := ctx, context.CancelFunc(func() {})
-		if !c.id.Founding { // a founding is whole, or goes on at the next start
-			patience, cancel = context.WithTimeout(ctx, groupPatience*c.cfg.ElectionTimeout)
+		if !c.id.Bootstrapping { // a founding is whole, or goes on at the next start
+			patience, cancel = context.WithTimeout(ctx, startupElections*c.cfg.ElectionTimeout)
 		}
 		defer cancel()
-		err := c.settleVnodes(patience)
+		err := c.awaitVnodes(patience)
 		if patience.Err() != nil && ctx.Err() == nil {
 			c.log.WarnContext(ctx, "metadata groups without a quorum: their topics can't be used until it is back", "err", err)
 			return nil
@@ -186,11 +186,11 @@ func (c *Core) startVnodes(ctx context.Context) error {
 	return err
 }
 
-// groupPatience is for how many election timeouts a start waits for groups that don't answer.
-const groupPatience = 10
+// startupElections is for how many election timeouts a start waits for groups that don't answer.
+const startupElections = 10
 
-// settleVnodes waits until the replicas of all vnodes answer, all at once, and tells root.
-func (c *Core) settleVnodes(ctx context.Context) error {
+// awaitVnodes waits until the replicas of all vnodes answer, all at once, and tells root.
+func (c *Core) awaitVnodes(ctx context.Context) error {
 	st := c.root.state.Load()
 	g, all := errgroup.WithContext(ctx)
 	for _, r := range c.routes.Load().vnodes {
@@ -199,7 +199,7 @@ func (c *Core) settleVnodes(ctx context.Context) error {
 			continue
 		}
 		g.Go(func() error {
-			if err := c.settleVnode(all, st, st.Ring.Vnodes[i], r); err != nil {
+			if err := c.awaitVnode(all, st, st.Ring.Vnodes[i], r); err != nil {
 				return fmt.Errorf("vnode %d: %w", r.vnode, err)
 			}
 			r.settled.Store(true)
@@ -212,9 +212,9 @@ func (c *Core) settleVnodes(ctx context.Context) error {
 	return c.becomeReady(ctx)
 }
 
-func (c *Core) settleVnode(ctx context.Context, st *root.State, rec root.Vnode, r *vnodeReplica) error {
+func (c *Core) awaitVnode(ctx context.Context, st *root.State, rec root.Vnode, r *vnodeReplica) error {
 	var v *metadata.View
-	err := c.patiently(ctx, fmt.Sprintf("vnode %d", rec.ID), func() (err error) {
+	err := c.retryUntilQuorum(ctx, fmt.Sprintf("vnode %d", rec.ID), func() (err error) {
 		v, err = c.readVnode(ctx, r)
 		return err
 	})
@@ -237,8 +237,8 @@ func (c *Core) settleVnode(ctx context.Context, st *root.State, rec root.Vnode, 
 	return c.applyRoot(ctx, &root.ConfirmVnode{Vnode: rec.ID})
 }
 
-// keepSettling goes on where Register has left groups without a quorum.
-func (c *Core) keepSettling(ctx context.Context) error {
+// awaitVnodesLoop goes on where Register has left groups without a quorum.
+func (c *Core) awaitVnodesLoop(ctx context.Context) error {
 	t := time.NewTicker(time.Second)
 	defer t.Stop()
 	for {
@@ -252,7 +252,7 @@ func (c *Core) keepSettling(ctx context.Context) error {
 		if !c.registered.Load() { // awaitVnodes writes files, so it must not overlap with Register
 			continue
 		}
-		if err := c.settleVnodes(ctx); err != nil && ctx.Err() == nil && c.failed() == nil {
+		if err := c.awaitVnodes(ctx); err != nil && ctx.Err() == nil && c.checkRunning() == nil {
 			c.log.WarnContext(ctx, "not every replica of the metadata is complete; trying again", "err", err)
 		}
 	}

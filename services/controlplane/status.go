@@ -15,8 +15,8 @@ type Status struct {
 	RaftAddress string
 	Boot        storage.Boot // registered; 0 before
 	Vnodes      []VnodeStatus
-	// Unled counts the vnodes that have no leader that this broker reaches, or have never had a state.
-	Unled int
+	// Leaderless counts the vnodes that have no leader that this broker reaches, or have never had a state.
+	Leaderless int
 	// Ready: registered, nothing has stopped, and some vnode serves.
 	Ready bool
 	// Full: the disk of the Raft log has no space but what is kept for it, or not even that.
@@ -40,19 +40,19 @@ type VnodeStatus struct {
 func (c *Core) Status() Status {
 	st := c.root.state.Load()
 	s := Status{Cluster: st.Cluster, Level: st.Level, RingVersion: st.Ring.Version, RaftAddress: c.host.Address,
-		Boot: storage.Boot(c.boot.Load()), Err: c.failed(), Full: c.host.Room.Short()}
+		Boot: storage.Boot(c.boot.Load()), Err: c.checkRunning(), Full: c.host.Room.Short()}
 	for _, r := range c.routes.Load().vnodes {
 		leader := r.leader.Load()
-		v := VnodeStatus{Vnode: r.vnode, Local: r.started.Load(), Leader: c.own(leader), HasLeader: leader != 0 && !r.stale.Load(),
+		v := VnodeStatus{Vnode: r.vnode, Local: r.started.Load(), Leader: c.isLocalReplica(leader), HasLeader: leader != 0 && !r.stale.Load(),
 			Applied: r.Applied.Load()}
 		view := r.view.Load()
 		v.Topics, v.Deleting = view.Len()
 		s.Vnodes = append(s.Vnodes, v)
 		if !v.HasLeader || !view.Initialized() {
-			s.Unled++
+			s.Leaderless++
 		}
 	}
-	s.Ready = s.Boot != 0 && s.Err == nil && s.Unled < len(s.Vnodes)
+	s.Ready = s.Boot != 0 && s.Err == nil && s.Leaderless < len(s.Vnodes)
 	return s
 }
 
@@ -71,7 +71,7 @@ type RaftGroupStatus struct {
 // RaftGroups are root's group and then those of the vnodes, from memory.
 func (c *Core) RaftGroups() []RaftGroupStatus {
 	var out []RaftGroupStatus
-	for _, r := range c.replicas() {
+	for _, r := range c.listReplicas() {
 		members, waits := c.Reconciler.CachedMembers(r.Shard)
 		g := RaftGroupStatus{Group: r.Shard, Vnode: r.Vnode, Applied: r.Applied, Waits: waits}
 		g.Leader, _ = c.brokerOf(r.Leader)

@@ -19,7 +19,7 @@ type Tiering struct{ core *Core }
 // storage.ErrOutcomeUnknown.
 func (c Tiering) Tier(ctx context.Context, cmd metadata.TierCommand) (*metadata.Segment, error) {
 	name, r := cmd.Of()
-	res, err := c.core.segmentCommand(ctx, name, cmd, r)
+	res, err := c.core.applyRangeCommand(ctx, name, cmd, r)
 	if err != nil {
 		return res.Segment, fmt.Errorf("%T on range %s: %w", cmd, r, err)
 	}

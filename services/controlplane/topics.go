@@ -61,16 +61,16 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 	if err := errors.Join(metadata.ValidTopicName(n.Name), metadata.ValidInitialRanges(n.InitialRanges), metadata.ValidLabels(n.Labels)); err != nil {
 		return nil, err
 	}
-	if err := c.mayGrow(); err != nil {
+	if err := c.checkDiskSpace(); err != nil {
 		return nil, err
 	}
 	cmd := &metadata.CreateTopic{Nonce: n.Nonce, Name: n.Name, InitialRanges: n.InitialRanges, Labels: n.Labels,
 		DeletionProtection: n.DeletionProtection, Time: c.core.now()}
 	var err error
-	if cmd.Policy, err = c.binding(ctx, n.Policy); err != nil {
+	if cmd.Policy, err = c.resolvePolicyName(ctx, n.Policy); err != nil {
 		return nil, err
 	}
-	if err := c.core.drawNonce(&cmd.Nonce); err != nil {
+	if err := c.core.fillNonce(&cmd.Nonce); err != nil {
 		return nil, err
 	}
 	if _, err := io.ReadFull(c.core.deps.Rand, cmd.UID[:]); err != nil {
@@ -120,17 +120,17 @@ func (c Topics) claimName(
 	return t, nil
 }
 
-// mayGrow refuses what is new while the disk of the Raft log is full: what is left is for what others need, and for what makes room again.
-func (c Topics) mayGrow() error {
+// checkDiskSpace refuses what is new while the disk of the Raft log is full: what is left is for what others need, and for what makes room again.
+func (c Topics) checkDiskSpace() error {
 	if c.core.host.Room.Short() {
 		return fmt.Errorf("the metadata has no room to grow: %w", storage.ErrDiskFull)
 	}
 	return nil
 }
 
-// binding is what a topic that is bound to this policy records. The policy must exist: a name that was mistyped would keep the topic from being
+// resolvePolicyName is what a topic that is bound to this policy records. The policy must exist: a name that was mistyped would keep the topic from being
 // written. It may still be deleted in between; then it does just that.
-func (c Topics) binding(ctx context.Context, policy string) (string, error) {
+func (c Topics) resolvePolicyName(ctx context.Context, policy string) (string, error) {
 	if policy == "" || policy == root.DefaultPolicy {
 		return "", nil
 	}
@@ -149,7 +149,7 @@ func (c Topics) binding(ctx context.Context, policy string) (string, error) {
 
 // changeTopic proposes a command on a topic and returns the topic with its effect.
 func (c Topics) changeTopic(ctx context.Context, name string, cmd metadata.Command) (*metadata.Topic, error) {
-	r, err := c.core.owner(name)
+	r, err := c.core.findShard(name)
 	if err != nil {
 		return nil, err
 	}
@@ -186,7 +186,7 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 	ctx, cancel := c.core.host.Bounded(ctx)
 	defer cancel()
 	if u.Policy != nil {
-		name, err := c.binding(ctx, *u.Policy)
+		name, err := c.resolvePolicyName(ctx, *u.Policy)
 		if err != nil {
 			return nil, err
 		}
@@ -204,7 +204,7 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 		if cmd.ExpectVersion == 0 {
 			cmd.ExpectVersion = t.MetaVersion
 		}
-		if err := c.core.drawNonce(&cmd.Nonce); err != nil {
+		if err := c.core.fillNonce(&cmd.Nonce); err != nil {
 			return nil, err
 		}
 		t, err = c.changeTopic(ctx, u.Name, cmd)
@@ -219,9 +219,9 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 // storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Topics) DeleteTopic(ctx context.Context, d TopicDelete) error {
 	cmd := &metadata.DeleteTopic{Name: d.Name, UID: d.UID, Nonce: d.Nonce, ExpectVersion: d.ExpectVersion, Time: c.core.now()}
-	err := c.core.drawNonce(&cmd.Nonce)
+	err := c.core.fillNonce(&cmd.Nonce)
 	if err == nil {
-		err = c.core.command(ctx, d.Name, cmd)
+		err = c.core.applyCommand(ctx, d.Name, cmd)
 	}
 	if err != nil {
 		return fmt.Errorf("delete topic %.250q: %w", d.Name, err)
@@ -232,7 +232,7 @@ func (c Topics) DeleteTopic(ctx context.Context, d TopicDelete) error {
 // ForgetTopic drops a deleting topic whose copies are all gone; a tombstone stays. Errors: storage.ErrTopicNotFound,
 // storage.ErrConflict (it is not deleting), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Topics) ForgetTopic(ctx context.Context, name string, uid storage.TopicUID) error {
-	if err := c.core.command(ctx, name, &metadata.ForgetTopic{Name: name, UID: uid}); err != nil {
+	if err := c.core.applyCommand(ctx, name, &metadata.ForgetTopic{Name: name, UID: uid}); err != nil {
 		return fmt.Errorf("forget topic %.250q (%s): %w", name, uid, err)
 	}
 	return nil

@@ -17,17 +17,17 @@ func (c *Coordinator) Blocked(id storage.RangeID) string {
 	c.mu.Lock()
 	by := c.blocked[id]
 	c.mu.Unlock()
-	if by == "" || !c.leads(id.Topic) {
+	if by == "" || !c.isCoordinatorOf(id.Topic) {
 		return ""
 	}
-	_, r, err := c.find(id)
+	_, r, err := c.findActiveRange(id)
 	if err != nil {
 		return ""
 	}
 	if r.Open != nil {
 		return by
 	}
-	if _, _, err = c.nextSet(r); err != nil {
+	if _, _, err = c.chooseNextReplicas(r); err != nil {
 		return err.Error()
 	}
 	return ""
@@ -41,11 +41,11 @@ func (c *Coordinator) AllBlocked() map[storage.RangeID]string {
 	for id := range all {
 		all[id] = c.Blocked(id)
 	}
-	brokers := c.known()
-	for t := range c.topics() {
+	brokers := c.brokersByID()
+	for t := range c.listLedTopics() {
 		for _, r := range t.Owners() {
 			if r.Open != nil && all[r.ID] == "" {
-				all[r.ID] = c.explainHead(r.Open, brokers[r.Open.Primary()])
+				all[r.ID] = c.explainOpenSegment(r.Open, brokers[r.Open.Primary()])
 			}
 		}
 	}
@@ -56,8 +56,8 @@ func (c *Coordinator) AllBlocked() map[storage.RangeID]string {
 	return all
 }
 
-// explainHead returns why an open segment takes no records, or "".
-func (c *Coordinator) explainHead(seg *metadata.Segment, primary placement.Broker) string {
+// explainOpenSegment returns why an open segment takes no records, or "".
+func (c *Coordinator) explainOpenSegment(seg *metadata.Segment, primary placement.Broker) string {
 	switch {
 	case primary.Full:
 		return fmt.Sprintf("the disk of broker %s, which heads it, is full: it is read, and written once there is room", primary.ID)
@@ -87,8 +87,8 @@ func (c *Coordinator) retryUnconfirmed() {
 	ids := slices.Collect(maps.Keys(c.unconfirmed))
 	c.mu.Unlock()
 	for _, id := range ids {
-		if c.leads(id.Range.Topic) && c.stillOpen(id) {
-			c.startHead(id.Range)
+		if c.isCoordinatorOf(id.Range.Topic) && c.stillOpen(id) {
+			c.startOpen(id.Range)
 		} else {
 			c.recordOpenResult(id, nil)
 		}

@@ -45,8 +45,8 @@ import (
 type Config struct {
 	Self storage.BrokerID
 	Boot storage.Boot
-	// LookEvery is how often sizes and ages are looked at. Default 250 ms.
-	LookEvery time.Duration
+	// RollInterval is how often sizes and ages are looked at. Default 250 ms.
+	RollInterval time.Duration
 	// Workers bounds the passes that are at work at once, and the segments that are being opened. Default 16.
 	Workers int
 	// SettleTime is how long enough brokers must be there before a set that is too small is rolled. Default 60 s.
@@ -59,8 +59,8 @@ type Config struct {
 }
 
 func (c *Config) setDefaults() {
-	if c.LookEvery == 0 {
-		c.LookEvery = 250 * time.Millisecond
+	if c.RollInterval == 0 {
+		c.RollInterval = 250 * time.Millisecond
 	}
 	if c.Workers == 0 {
 		c.Workers = 16
@@ -147,24 +147,24 @@ type Deps struct {
 
 // Coordinator runs the loops. See the package comment.
 type Coordinator struct {
-	cfg   Config
-	deps  Deps
-	log   *slog.Logger
-	once  singleflight.Group // one open or pass per range at a time
-	desk  *sealqueue.Desk
-	opens chan struct{} // bounds how many segments are opened at once: each takes of what all of them need
+	cfg       Config
+	deps      Deps
+	log       *slog.Logger
+	once      singleflight.Group // one open or pass per range at a time
+	sealQueue *sealqueue.Queue
+	opens     chan struct{} // bounds how many segments are opened at once: each takes of what all of them need
 
 	history history
 
-	mu      sync.Mutex
-	group   *errgroup.Group // of Run; nil before it
-	ctx     context.Context // of Run
-	blocked map[storage.RangeID]string
-	busy    map[string]bool                                    // what spawnOne runs
-	changes map[storage.RangeID]chan struct{}                  // ranges that are being replaced; closed when that is over
-	firsts  chan struct{}                                      // bounds how many first segments are opened at once
-	avoid   map[storage.RangeID]map[storage.BrokerID]time.Time // not to be placed there until then
-	asked   map[storage.SegmentID]time.Time                    // when this broker last asked for a pass
+	mu         sync.Mutex
+	group      *errgroup.Group // of Run; nil before it
+	ctx        context.Context // of Run
+	blocked    map[storage.RangeID]string
+	busy       map[string]bool                                    // what spawnOne runs
+	changes    map[storage.RangeID]chan struct{}                  // ranges that are being replaced; closed when that is over
+	eagerOpens chan struct{}                                      // bounds how many first segments are opened at once
+	avoid      map[storage.RangeID]map[storage.BrokerID]time.Time // not to be placed there until then
+	asked      map[storage.SegmentID]time.Time                    // when this broker last asked for a pass
 
 	unconfirmed  map[storage.SegmentID]string   // why the replicas of an open segment could not be opened
 	failingSince map[storage.BrokerID]time.Time // since when a broker has failed to open any replica
@@ -177,8 +177,8 @@ func New(cfg Config, deps Deps) *Coordinator {
 		deps.Now = time.Now
 	}
 	c := &Coordinator{
-		cfg: cfg, deps: deps, log: deps.Logger, desk: sealqueue.New(cfg.Workers), opens: make(chan struct{}, cfg.Workers), blocked: map[storage.RangeID]string{},
-		firsts: make(chan struct{}, cfg.Workers), busy: map[string]bool{}, changes: map[storage.RangeID]chan struct{}{},
+		cfg: cfg, deps: deps, log: deps.Logger, sealQueue: sealqueue.New(cfg.Workers), opens: make(chan struct{}, cfg.Workers), blocked: map[storage.RangeID]string{},
+		eagerOpens: make(chan struct{}, cfg.Workers), busy: map[string]bool{}, changes: map[storage.RangeID]chan struct{}{},
 		avoid: map[storage.RangeID]map[storage.BrokerID]time.Time{}, history: history{settle: cfg.SettleTime, rolled: map[storage.RangeID]time.Time{}},
 		asked: map[storage.SegmentID]time.Time{}, unconfirmed: map[storage.SegmentID]string{},
 		failingSince: map[storage.BrokerID]time.Time{},
@@ -188,18 +188,18 @@ func New(cfg Config, deps Deps) *Coordinator {
 
 // Run runs the loops until ctx ends.
 func (c *Coordinator) Run(ctx context.Context) error {
-	g, ctx := c.begin(ctx)
+	g, ctx := c.startGroup(ctx)
 	g.Go(func() error { c.reconcileLoop(ctx); return nil })
 	g.Go(func() error { c.rollLoop(ctx); return nil })
 	g.Go(func() error {
-		autosplit.New(c.cfg.SplitAfter, autosplit.Deps{Traffic: c.deps.Local.Traffic, Rates: c.rates, Split: c.grow, Now: c.deps.Now}).Run(ctx)
+		autosplit.New(c.cfg.SplitAfter, autosplit.Deps{Traffic: c.deps.Local.Traffic, Rates: c.splitThresholds, Split: c.startAutoSplit, Now: c.deps.Now}).Run(ctx)
 		return nil
 	})
 	return g.Wait()
 }
 
-// begin lets spawn work until ctx ends. The group has a member until spawn takes nothing more: nothing joins it while it is waited for with none left.
-func (c *Coordinator) begin(ctx context.Context) (*errgroup.Group, context.Context) {
+// startGroup lets spawn work until ctx ends. The group has a member until spawn takes nothing more: nothing joins it while it is waited for with none left.
+func (c *Coordinator) startGroup(ctx context.Context) (*errgroup.Group, context.Context) {
 	g, ctx := errgroup.WithContext(ctx)
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -248,8 +248,8 @@ func (c *Coordinator) spawnOne(name string, f func(ctx context.Context)) {
 	}
 }
 
-// way is the path to a broker's replicas. storage.ErrUnavailable: there is none now.
-func (c *Coordinator) way(b storage.BrokerID) (Replicas, error) {
+// replicaClient is the path to a broker's replicas. storage.ErrUnavailable: there is none now.
+func (c *Coordinator) replicaClient(b storage.BrokerID) (Replicas, error) {
 	w := c.deps.Replicas(b)
 	if w == nil {
 		return nil, fmt.Errorf("broker %s is not there: %w", b, storage.ErrUnavailable)
@@ -257,13 +257,13 @@ func (c *Coordinator) way(b storage.BrokerID) (Replicas, error) {
 	return w, nil
 }
 
-func (c *Coordinator) leads(uid storage.TopicUID) bool {
+func (c *Coordinator) isCoordinatorOf(uid storage.TopicUID) bool {
 	b, ok := c.deps.ControlPlane.CoordinatorOf(uid)
 	return ok && b == c.cfg.Self
 }
 
-// known returns the registered brokers by id.
-func (c *Coordinator) known() map[storage.BrokerID]placement.Broker {
+// brokersByID returns the registered brokers by id.
+func (c *Coordinator) brokersByID() map[storage.BrokerID]placement.Broker {
 	return placement.ByID(c.deps.Brokers())
 }
 
@@ -276,12 +276,12 @@ func (c *Coordinator) bootOf(b storage.BrokerID) storage.Boot {
 	return rec.Boot
 }
 
-// topics are the topics that this broker knows of, or only those that it leads.
-func (c *Coordinator) topics() iter.Seq[*metadata.Topic] {
+// listLedTopics are the topics that this broker knows of, or only those that it leads.
+func (c *Coordinator) listLedTopics() iter.Seq[*metadata.Topic] {
 	return func(yield func(*metadata.Topic) bool) {
 		for _, v := range c.deps.ControlPlane.Vnodes() {
 			for _, t := range c.deps.ControlPlane.CachedTopics(v) {
-				if c.leads(t.UID) && !yield(t) {
+				if c.isCoordinatorOf(t.UID) && !yield(t) {
 					return
 				}
 			}

@@ -15,24 +15,24 @@ import (
 )
 
 const (
-	headPatience = 10 * time.Second
-	// openPatience is how long the opening of a segment may take before it is given up and placed elsewhere. It doubles with each one of the range that was
-	// given up before, up to openLongest: where disks are slow, a new segment only makes more of the work that they are slow with.
-	openPatience = 2 * time.Second
-	openLongest  = time.Minute
-	openAgain    = 500 * time.Millisecond
-	// headPasses is how many segments one call closes before it gives up.
-	headPasses = 5
+	ensureOpenTimeout = 10 * time.Second
+	// openTimeout is how long the opening of a segment may take before it is given up and placed elsewhere. It doubles with each one of the range that was
+	// given up before, up to maxOpenTimeout: where disks are slow, a new segment only makes more of the work that they are slow with.
+	openTimeout    = 2 * time.Second
+	maxOpenTimeout = time.Minute
+	openRetryDelay = 500 * time.Millisecond
+	// maxSealsPerOpen is how many segments one call closes before it gives up.
+	maxSealsPerOpen = 5
 )
 
-// ensureHead returns the open segment of a range that this broker coordinates once it is served, opening one if there is none and closing one
+// ensureOpenLocally returns the open segment of a range that this broker coordinates once it is served, opening one if there is none and closing one
 // that can't be served any more. Errors: storage.ErrTopicNotFound, ErrStaleRoute (the range owns nothing any more), ErrUnavailable with what the
 // range waits for.
-func (c *Coordinator) ensureHead(ctx context.Context, id storage.RangeID) (*metadata.Segment, error) {
+func (c *Coordinator) ensureOpenLocally(ctx context.Context, id storage.RangeID) (*metadata.Segment, error) {
 	ch := c.once.DoChan("head "+id.String(), func() (any, error) {
-		work, cancel := context.WithTimeout(context.WithoutCancel(ctx), headPatience)
+		work, cancel := context.WithTimeout(context.WithoutCancel(ctx), ensureOpenTimeout)
 		defer cancel()
-		return c.makeHead(work, id)
+		return c.openOrReplaceSegment(work, id)
 	})
 	select {
 	case r := <-ch:
@@ -41,29 +41,29 @@ func (c *Coordinator) ensureHead(ctx context.Context, id storage.RangeID) (*meta
 		}
 		return r.Val.(*metadata.Segment), nil
 	case <-ctx.Done():
-		return nil, c.notYet(id)
+		return nil, c.explainNotOpen(id)
 	}
 }
 
-func (c *Coordinator) notYet(id storage.RangeID) error {
+func (c *Coordinator) explainNotOpen(id storage.RangeID) error {
 	if by := c.Blocked(id); by != "" {
 		return fmt.Errorf("range %s is blocked: %s: %w", id, by, storage.ErrUnavailable)
 	}
 	return fmt.Errorf("range %s has no open segment yet: %w", id, storage.ErrUnavailable)
 }
 
-func (c *Coordinator) makeHead(ctx context.Context, id storage.RangeID) (*metadata.Segment, error) {
-	c.desk.Want(id)
+func (c *Coordinator) openOrReplaceSegment(ctx context.Context, id storage.RangeID) (*metadata.Segment, error) {
+	c.sealQueue.Prioritize(id)
 	refreshed := false
-	for passes := 0; passes < headPasses; {
-		c.unchanged(ctx, id)
-		t, r, err := c.find(id)
+	for passes := 0; passes < maxSealsPerOpen; {
+		c.awaitReplacement(ctx, id)
+		t, r, err := c.findActiveRange(id)
 		if err != nil {
 			return nil, err
 		}
 		seg, why := r.Open, replication.ReasonRestart
 		if seg == nil {
-			seg, err = c.open(ctx, t, r)
+			seg, err = c.proposeOpen(ctx, t, r)
 			if errors.Is(err, storage.ErrPolicyUnresolved) && !refreshed { // a final error, so the cache is not enough
 				refreshed = true
 				if err = c.refreshCache(ctx, t); err == nil {
@@ -71,7 +71,7 @@ func (c *Coordinator) makeHead(ctx context.Context, id storage.RangeID) (*metada
 				}
 			}
 			if errors.Is(err, storage.ErrConflict) { // an earlier order to open has landed meanwhile, and is not seen here yet
-				if pause.For(ctx, openAgain/10) != nil {
+				if pause.For(ctx, openRetryDelay/10) != nil {
 					return nil, fmt.Errorf("range %s: %w: %w", id, storage.ErrUnavailable, err)
 				}
 				continue
@@ -87,17 +87,17 @@ func (c *Coordinator) makeHead(ctx context.Context, id storage.RangeID) (*metada
 			if why == "" {
 				return nil, err
 			}
-			if why == replication.ReasonUnconfirmed && !c.elsewhere(r, seg) {
+			if why == replication.ReasonUnconfirmed && !c.shouldRelocate(r, seg) {
 				if errors.Is(err, storage.ErrDiskFull) {
 					return nil, err
 				}
-				if pause.For(ctx, openAgain) != nil {
+				if pause.For(ctx, openRetryDelay) != nil {
 					return nil, err
 				}
 				continue // what is under way is let finish
 			}
 		}
-		if err := c.pass(ctx, seg.ID, why); err != nil {
+		if err := c.sealSegment(ctx, seg.ID, why); err != nil {
 			return nil, err
 		}
 		passes++
@@ -105,16 +105,16 @@ func (c *Coordinator) makeHead(ctx context.Context, id storage.RangeID) (*metada
 	return nil, fmt.Errorf("range %s: its segments are closed as fast as they are opened: %w", id, storage.ErrUnavailable)
 }
 
-// elsewhere reports whether a segment that its set has not confirmed is to be closed, and the next one placed elsewhere: another set has fewer of those that
+// shouldRelocate reports whether a segment that its set has not confirmed is to be closed, and the next one placed elsewhere: another set has fewer of those that
 // failed or a better primary, and this one has had its time.
-func (c *Coordinator) elsewhere(r *metadata.Range, seg *metadata.Segment) bool {
+func (c *Coordinator) shouldRelocate(r *metadata.Range, seg *metadata.Segment) bool {
 	policy, err := c.NextPolicy(r)
 	if err != nil {
 		return false
 	}
-	next, err := c.place(storage.SegmentID{Range: r.ID, Seq: seg.ID.Seq + 1}, policy)
-	avoid := c.avoided(r.ID)
-	brokers := c.known()
+	next, err := c.placeSegment(storage.SegmentID{Range: r.ID, Seq: seg.ID.Seq + 1}, policy)
+	avoid := c.listAvoided(r.ID)
+	brokers := c.brokersByID()
 	failed := func(set []storage.BrokerID) (n int) {
 		for _, b := range set {
 			n += brokers[b].Penalty(avoid)
@@ -125,13 +125,13 @@ func (c *Coordinator) elsewhere(r *metadata.Range, seg *metadata.Segment) bool {
 		return false
 	}
 	// A quorum can do without a follower, but not without its primary.
-	betterPrimary := failed(next[:1]) < failed(seg.Replicas[:1]) && c.opensNothing(seg.Primary())
+	betterPrimary := failed(next[:1]) < failed(seg.Replicas[:1]) && c.isStuckOpening(seg.Primary())
 	if !betterPrimary && failed(next) >= failed(seg.Replicas) {
 		return false
 	}
-	patience := openPatience
+	patience := openTimeout
 	for _, old := range slices.Backward(r.Closed) {
-		if old.State != metadata.SegmentAbandoned || patience >= openLongest {
+		if old.State != metadata.SegmentAbandoned || patience >= maxOpenTimeout {
 			break
 		}
 		patience *= 2
@@ -139,7 +139,7 @@ func (c *Coordinator) elsewhere(r *metadata.Range, seg *metadata.Segment) bool {
 	return c.deps.Now().Sub(time.Unix(0, int64(seg.CreateTime))) >= patience
 }
 
-func (c *Coordinator) find(id storage.RangeID) (*metadata.Topic, *metadata.Range, error) {
+func (c *Coordinator) findActiveRange(id storage.RangeID) (*metadata.Topic, *metadata.Range, error) {
 	t, err := c.deps.ControlPlane.CachedActiveTopic(id.Topic)
 	if err != nil {
 		return nil, nil, fmt.Errorf("topic %s: %w", id.Topic, err)
@@ -151,9 +151,9 @@ func (c *Coordinator) find(id storage.RangeID) (*metadata.Topic, *metadata.Range
 	return t, r, nil
 }
 
-// open records the next segment of a range.
-func (c *Coordinator) open(ctx context.Context, t *metadata.Topic, r *metadata.Range) (*metadata.Segment, error) {
-	cmd, err := c.nextOpen(t, r, r.SealedEnd, c.notBefore(t, r, 0))
+// proposeOpen records the next segment of a range.
+func (c *Coordinator) proposeOpen(ctx context.Context, t *metadata.Topic, r *metadata.Range) (*metadata.Segment, error) {
+	cmd, err := c.buildOpenCommand(t, r, r.SealedEnd, c.chooseCreateTime(t, r, 0))
 	if err != nil {
 		c.setBlocked(r.ID, err.Error())
 		return nil, err
@@ -182,9 +182,9 @@ func (c *Coordinator) openSet(ctx context.Context, seg *metadata.Segment) (why r
 	c.opens <- struct{}{} // whoever is inside leaves after a few seconds
 	defer func() { <-c.opens }()
 	o := wire.Open{Header: seg.Header(), Set: seg.Replicas, Quorum: int(seg.Quorum), Boot: seg.PrimaryBoot()}
-	answers := make(chan confirmed, len(seg.Replicas))
+	answers := make(chan openResult, len(seg.Replicas))
 	for _, b := range seg.Replicas[1:] {
-		if !c.spawn(func(ctx context.Context) { answers <- confirmed{b, c.openOne(ctx, b, o)} }) {
+		if !c.spawn(func(ctx context.Context) { answers <- openResult{b, c.openReplica(ctx, b, o)} }) {
 			return "", storage.ErrClosed
 		}
 	}
@@ -197,48 +197,48 @@ func (c *Coordinator) openSet(ctx context.Context, seg *metadata.Segment) (why r
 		case a.err == nil:
 			have++
 			continue
-		case takesNoMore(a.err):
+		case isFencedOrSealed(a.err):
 			return replication.ReasonFenced, a.err
 		}
 		late, faults = append(late, a.b), append(faults, a.err)
 	}
 	if have < int(seg.Quorum) {
-		c.avoidOn(seg.ID.Range, late...)
+		c.avoidBrokers(seg.ID.Range, late...)
 		if !slices.ContainsFunc(faults, func(err error) bool { return !errors.Is(err, storage.ErrDiskFull) }) {
 			return replication.ReasonUnconfirmed, fmt.Errorf("segment %s: %d of its set have room for it, %d are needed: %w", seg.ID, have, seg.Quorum, storage.ErrDiskFull)
 		}
 		return replication.ReasonUnconfirmed, fmt.Errorf("segment %s: %d of its set confirm, %d are needed: %w: %w", seg.ID, have, seg.Quorum,
 			storage.ErrUnavailable, errors.Join(faults...))
 	}
-	err = c.openOne(ctx, seg.Primary(), o)
+	err = c.openReplica(ctx, seg.Primary(), o)
 	switch {
 	case err == nil:
-		c.openLate(seg, o, late, answers, len(seg.Replicas)-1-told)
+		c.retryLateFollowers(seg, o, late, answers, len(seg.Replicas)-1-told)
 		return "", nil
-	case takesNoMore(err):
+	case isFencedOrSealed(err):
 		return replication.ReasonFenced, err
 	}
-	c.avoidOn(seg.ID.Range, seg.Primary())
+	c.avoidBrokers(seg.ID.Range, seg.Primary())
 	return replication.ReasonUnconfirmed, err
 }
 
-// confirmed is what became of telling one broker to open a replica.
-type confirmed struct {
+// openResult is what became of telling one broker to open a replica.
+type openResult struct {
 	b   storage.BrokerID
 	err error
 }
 
-// takesNoMore reports whether a replica cannot be opened because it is fenced or sealed. If the record calls the segment open, a pass is due.
-func takesNoMore(err error) bool {
+// isFencedOrSealed reports whether a replica cannot be opened because it is fenced or sealed. If the record calls the segment open, a pass is due.
+func isFencedOrSealed(err error) bool {
 	return errors.Is(err, storage.ErrStaleBoot) || errors.Is(err, storage.ErrSealed) || errors.Is(err, storage.ErrFenced)
 }
 
-func (c *Coordinator) openOne(ctx context.Context, b storage.BrokerID, o wire.Open) error {
-	w, err := c.way(b)
+func (c *Coordinator) openReplica(ctx context.Context, b storage.BrokerID, o wire.Open) error {
+	w, err := c.replicaClient(b)
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, openPatience)
+	ctx, cancel := context.WithTimeout(ctx, openTimeout)
 	defer cancel()
 	began := c.deps.Now()
 	err = w.Open(ctx, o)
@@ -252,18 +252,18 @@ func (c *Coordinator) openOne(ctx context.Context, b storage.BrokerID, o wire.Op
 	return err
 }
 
-// opensNothing tells a broker that is stuck from one that is slow, and would
+// isStuckOpening tells a broker that is stuck from one that is slow, and would
 // only get more to do from a new segment.
-func (c *Coordinator) opensNothing(b storage.BrokerID) bool {
+func (c *Coordinator) isStuckOpening(b storage.BrokerID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	since, failing := c.failingSince[b]
-	return failing && c.deps.Now().Sub(since) >= 3*openPatience
+	return failing && c.deps.Now().Sub(since) >= 3*openTimeout
 }
 
-// openLate tells the followers that have not confirmed again and again, until each has or the segment is closed: opening is idempotent. late are
+// retryLateFollowers tells the followers that have not confirmed again and again, until each has or the segment is closed: opening is idempotent. late are
 // those that failed; pending ones will say so on answers.
-func (c *Coordinator) openLate(seg *metadata.Segment, o wire.Open, late []storage.BrokerID, answers <-chan confirmed, pending int) {
+func (c *Coordinator) retryLateFollowers(seg *metadata.Segment, o wire.Open, late []storage.BrokerID, answers <-chan openResult, pending int) {
 	if len(late)+pending == 0 {
 		return
 	}
@@ -274,13 +274,13 @@ func (c *Coordinator) openLate(seg *metadata.Segment, o wire.Open, late []storag
 			}
 		}
 		for len(late) > 0 && ctx.Err() == nil {
-			_ = pause.For(ctx, openAgain)
+			_ = pause.For(ctx, openRetryDelay)
 			if !c.stillOpen(seg.ID) {
 				return
 			}
 			late = slices.DeleteFunc(late, func(b storage.BrokerID) bool {
-				err := c.openOne(ctx, b, o)
-				return err == nil || takesNoMore(err)
+				err := c.openReplica(ctx, b, o)
+				return err == nil || isFencedOrSealed(err)
 			})
 		}
 	})

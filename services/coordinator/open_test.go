@@ -50,7 +50,7 @@ func TestNextSegmentIsOpenedOnce(t *testing.T) {
 		if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed {
 			t.Fatalf("the pass has not come to the next segment: %+v", s)
 		}
-		head, err := c.ensureHead(t.Context(), seg.ID.Range)
+		head, err := c.ensureOpenLocally(t.Context(), seg.ID.Range)
 		if err != nil || head.ID.Seq != seg.ID.Seq+1 {
 			t.Errorf("the head is %+v, %v", head, err)
 		}
@@ -70,7 +70,7 @@ func TestPrimaryThatCannotOpenIsReplaced(t *testing.T) {
 			t.Errorf("open: %v; blocked: %v", err, c.AllBlocked())
 		}
 		c.retryUnconfirmed()
-		after(2 * headPatience)
+		after(2 * ensureOpenTimeout)
 		head := w.Topic(seg.ID.Range.Topic).Owners()[0].Open
 		if head == nil || head.Primary() == brokerB || len(c.AllBlocked()) > 0 {
 			t.Errorf("head: %+v; blocked: %v", head, c.AllBlocked())

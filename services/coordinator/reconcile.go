@@ -31,9 +31,9 @@ func (c *Coordinator) reconcileLoop(ctx context.Context) {
 				c.reconcileAll()
 				continue
 			}
-			brokers := c.known()
+			brokers := c.brokersByID()
 			for _, uid := range changes.Topics {
-				if t, ok := c.deps.ControlPlane.CachedTopicByUID(uid); ok && c.leads(uid) {
+				if t, ok := c.deps.ControlPlane.CachedTopicByUID(uid); ok && c.isCoordinatorOf(uid) {
 					c.reconcileTopic(t, brokers)
 				}
 			}
@@ -42,8 +42,8 @@ func (c *Coordinator) reconcileLoop(ctx context.Context) {
 }
 
 func (c *Coordinator) reconcileAll() {
-	cp, brokers := c.deps.ControlPlane, c.known()
-	c.history.note(c.deps.Brokers(), c.deps.Now())
+	cp, brokers := c.deps.ControlPlane, c.brokersByID()
+	c.history.observeBrokers(c.deps.Brokers(), c.deps.Now())
 	c.retryUnconfirmed()
 	for _, v := range cp.Vnodes() {
 		if !cp.Leader(v) {
@@ -67,56 +67,56 @@ func (c *Coordinator) reconcileTopic(t *metadata.Topic, brokers map[storage.Brok
 	for _, r := range t.Owners() {
 		if r.Open == nil {
 			if c.cfg.EagerHeads && r.NextSegment == 0 {
-				c.startHead(r.ID)
+				c.startOpen(r.ID)
 			}
 			continue
 		}
-		if why := c.due(r, brokers); why != "" {
-			c.startPass(r.Open.ID, why)
+		if why := c.findSealReason(r, brokers); why != "" {
+			c.startSeal(r.Open.ID, why)
 		}
 	}
 }
 
-// due says why the open segment of a range is due for a pass, or nothing.
-func (c *Coordinator) due(r *metadata.Range, brokers map[storage.BrokerID]placement.Broker) replication.Reason {
+// findSealReason says why the open segment of a range is due for a pass, or nothing.
+func (c *Coordinator) findSealReason(r *metadata.Range, brokers map[storage.BrokerID]placement.Broker) replication.Reason {
 	if r.State == metadata.RangeSealing { // after a cluster recovery, even if its primary still serves
 		return replication.ReasonRestart
 	}
 	now := c.deps.Now()
 	policy, err := c.NextPolicy(r)
-	s := situation{
-		brokers: brokers, boot: c.bootOf(r.Open.Primary()), resize: err == nil && c.history.resize(r.Open, policy, now),
-		next: func() (root.Policy, []storage.BrokerID, error) { return c.nextSet(r) },
+	s := sealInputs{
+		brokers: brokers, boot: c.bootOf(r.Open.Primary()), resize: err == nil && c.history.shouldResize(r.Open, policy, now),
+		next: func() (root.Policy, []storage.BrokerID, error) { return c.chooseNextReplicas(r) },
 	}
-	why := s.due(r.Open)
+	why := s.findSealReason(r.Open)
 	if why == replication.ReasonUnderReplicated {
-		c.history.resized(r.ID, now)
+		c.history.markResized(r.ID, now)
 	}
 	return why
 }
 
-// startHead opens the head of a range in the background, unless that is under way.
-func (c *Coordinator) startHead(id storage.RangeID) {
+// startOpen opens the head of a range in the background, unless that is under way.
+func (c *Coordinator) startOpen(id storage.RangeID) {
 	c.spawnOne("head "+id.String(), func(ctx context.Context) {
 		select { // as many topics may be created at once as there are; they wait here
-		case c.firsts <- struct{}{}:
+		case c.eagerOpens <- struct{}{}:
 		case <-ctx.Done():
 			return
 		}
-		defer func() { <-c.firsts }()
-		if _, err := c.ensureHead(ctx, id); err != nil && ctx.Err() == nil {
+		defer func() { <-c.eagerOpens }()
+		if _, err := c.ensureOpenLocally(ctx, id); err != nil && ctx.Err() == nil {
 			c.log.DebugContext(ctx, "first segment not opened yet", "range", id.String(), "error", err)
 		}
 	})
 }
 
-// startPass runs a pass in the background, unless one is under way.
-func (c *Coordinator) startPass(id storage.SegmentID, why replication.Reason) {
+// startSeal runs a pass in the background, unless one is under way.
+func (c *Coordinator) startSeal(id storage.SegmentID, why replication.Reason) {
 	c.spawnOne("pass "+id.String(), func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, 2*time.Minute) // a blocked one begins anew at the next look
 		defer cancel()
-		c.unchanged(ctx, id.Range) // a split or merge seals it anyway, and would lose the race
-		if err := c.pass(ctx, id, why); err != nil && c.ctx.Err() == nil {
+		c.awaitReplacement(ctx, id.Range) // a split or merge seals it anyway, and would lose the race
+		if err := c.sealSegment(ctx, id, why); err != nil && c.ctx.Err() == nil {
 			c.log.WarnContext(ctx, "segment could not be closed", "segment", id.String(), "reason", string(why), "error", err)
 		}
 	})
@@ -124,7 +124,7 @@ func (c *Coordinator) startPass(id storage.SegmentID, why replication.Reason) {
 
 // rollLoop asks for passes over the segments served here that have their size or age.
 func (c *Coordinator) rollLoop(ctx context.Context) {
-	tick := time.NewTicker(c.cfg.LookEvery)
+	tick := time.NewTicker(c.cfg.RollInterval)
 	defer tick.Stop()
 	for {
 		select {
@@ -143,9 +143,9 @@ func (c *Coordinator) rollLoop(ctx context.Context) {
 			switch {
 			case l.Empty:
 			case policy.SegmentMaxBytes > 0 && l.Bytes >= int64(policy.SegmentMaxBytes):
-				c.AskPass(l.Segment, replication.ReasonSize)
+				c.RequestSeal(l.Segment, replication.ReasonSize)
 			case policy.SegmentMaxAge > 0 && now.Sub(l.Opened) >= policy.SegmentMaxAge:
-				c.AskPass(l.Segment, replication.ReasonAge)
+				c.RequestSeal(l.Segment, replication.ReasonAge)
 			}
 		}
 	}
@@ -159,7 +159,7 @@ func (c *Coordinator) HandOver(ctx context.Context) {
 			return
 		}
 		for _, l := range serving {
-			c.AskPass(l.Segment, replication.ReasonDrain)
+			c.RequestSeal(l.Segment, replication.ReasonDrain)
 		}
 		_ = pause.For(ctx, 50*time.Millisecond)
 	}

@@ -17,10 +17,10 @@ import (
 )
 
 const (
-	// removeAgain is between two tries to remove a deleted topic.
-	removeAgain = 5 * time.Second
-	// removeTells is how many tries are told of once: those of a minute or more.
-	removeTells = 12
+	// removeRetryDelay is between two tries to remove a deleted topic.
+	removeRetryDelay = 5 * time.Second
+	// removeAttemptsPerWarning is how many tries are told of once: those of a minute or more.
+	removeAttemptsPerWarning = 12
 	// dropTimeout bounds the deletion of one replica.
 	dropTimeout = 10 * time.Second
 	// fenceRetry is the time between two attempts to fence a replica of a deleted topic.
@@ -34,24 +34,24 @@ func (c *Coordinator) startRemove(uid storage.TopicUID) {
 	c.spawnOne("remove "+uid.String(), func(ctx context.Context) {
 		for tries := 0; ; tries++ {
 			t, ok := c.deps.ControlPlane.CachedTopicByUID(uid)
-			if !ok || !c.leads(uid) {
+			if !ok || !c.isCoordinatorOf(uid) {
 				return
 			}
-			err := c.remove(ctx, t)
+			err := c.removeTopic(ctx, t)
 			if err == nil || ctx.Err() != nil || errors.Is(err, storage.ErrTopicNotFound) {
 				return
 			}
-			if tries%removeTells == 0 {
+			if tries%removeAttemptsPerWarning == 0 {
 				c.log.WarnContext(ctx, "topic is deleted, its data not yet", "topic", t.Name, "uid", uid.String(), "error", err)
 			}
-			_ = pause.For(ctx, removeAgain)
+			_ = pause.For(ctx, removeRetryDelay)
 		}
 	})
 }
 
-// remove deletes the data of a deleted topic: every replica that its record names, then what else lies on this disk under its uid (the
+// removeTopic deletes the data of a deleted topic: every replica that its record names, then what else lies on this disk under its uid (the
 // tombstone condemns all of it), then the record.
-func (c *Coordinator) remove(ctx context.Context, t *metadata.Topic) error {
+func (c *Coordinator) removeTopic(ctx context.Context, t *metadata.Topic) error {
 	failed := map[storage.BrokerID]error{} // one broker that is down must not keep the data on the others
 	for _, r := range t.Ranges() {
 		segs := r.Closed
@@ -94,7 +94,7 @@ func (c *Coordinator) remove(ctx context.Context, t *metadata.Topic) error {
 }
 
 func (c *Coordinator) dropReplica(ctx context.Context, b storage.BrokerID, id storage.SegmentID) error {
-	replicas, err := c.way(b)
+	replicas, err := c.replicaClient(b)
 	if err != nil {
 		return err
 	}
@@ -151,7 +151,7 @@ func (c *Coordinator) fenceReplica(ctx context.Context, b storage.BrokerID, seg 
 	if c.deps.ControlPlane.CachedState().WasRemoved(b) {
 		return true
 	}
-	replicas, err := c.way(b)
+	replicas, err := c.replicaClient(b)
 	if err == nil {
 		_, err = replicas.Fence(ctx, seg.ID, seg.Header())
 	}

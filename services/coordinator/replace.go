@@ -18,14 +18,14 @@ import (
 const (
 	// replaceTries is how often the replacement of ranges begins again because their segments were closed by somebody else meanwhile.
 	replaceTries = 5
-	// replaceLongest bounds a replacement, changes of the coordinator included.
-	replaceLongest = 30 * time.Second
-	// otherHalf is how long a range that takes no more records waits for the other half of a merge. Then it goes on alone.
-	otherHalf = time.Second
+	// replaceTimeout bounds a replacement, changes of the coordinator included.
+	replaceTimeout = 30 * time.Second
+	// mergePartnerWait is how long a range that takes no more records waits for the other half of a merge. Then it goes on alone.
+	mergePartnerWait = time.Second
 )
 
-// hold is asked by a pass to record the end that it has found together with something else. False: the pass records it by itself.
-type hold func(context.Context, *metadata.SealSegment) (recorded bool)
+// sealHook is asked by a pass to record the end that it has found together with something else. False: the pass records it by itself.
+type sealHook func(context.Context, *metadata.SealSegment) (recorded bool)
 
 // Replace splits one range into its halves, or merges two halves, named by position, and returns what took their place. The same again returns the same. It asks the
 // topic's coordinator, which may be this broker. Errors: storage.ErrConflict (something else took their place), storage.ErrInvalid, storage.ErrTooLarge (of a topic's
@@ -39,17 +39,17 @@ func (c *Coordinator) replaceUpTo(ctx context.Context, most int, ids []storage.R
 	if len(ids) == 0 {
 		return nil, fmt.Errorf("no range is named: %w", storage.ErrInvalid)
 	}
-	ctx, cancel := context.WithTimeout(ctx, replaceLongest)
+	ctx, cancel := context.WithTimeout(ctx, replaceTimeout)
 	defer cancel()
 	for {
-		next, err := c.replaceAnywhere(ctx, most, ids)
+		next, err := c.replaceAtCoordinator(ctx, most, ids)
 		if !errors.Is(err, storage.ErrStaleRoute) || pause.For(ctx, 50*time.Millisecond) != nil {
 			return next, err
 		}
 	}
 }
 
-func (c *Coordinator) replaceAnywhere(ctx context.Context, most int, ids []storage.RangeID) ([]storage.RangeID, error) {
+func (c *Coordinator) replaceAtCoordinator(ctx context.Context, most int, ids []storage.RangeID) ([]storage.RangeID, error) {
 	uid := ids[0].Topic
 	b, ok := c.deps.ControlPlane.CoordinatorOf(uid)
 	switch {
@@ -59,9 +59,9 @@ func (c *Coordinator) replaceAnywhere(ctx context.Context, most int, ids []stora
 		}
 		return nil, fmt.Errorf("the topic's metadata has no leader: %w", storage.ErrStaleRoute)
 	case b == c.cfg.Self:
-		return c.replace(ctx, most, ids)
+		return c.replaceLocally(ctx, most, ids)
 	}
-	client, err := c.client(b)
+	client, err := c.coordinatorClient(b)
 	if err != nil {
 		return nil, err
 	}
@@ -70,7 +70,7 @@ func (c *Coordinator) replaceAnywhere(ctx context.Context, most int, ids []stora
 		req.Ranges = append(req.Ranges, rpc.RangeKey(id))
 	}
 	var res *intrav1.ReplaceRangesResponse
-	err = c.ask(ctx, uid, b, func(ctx context.Context) (err error) {
+	err = c.callCoordinator(ctx, uid, b, func(ctx context.Context) (err error) {
 		res, err = client.ReplaceRanges(ctx, req)
 		return err
 	})
@@ -91,8 +91,8 @@ func parseRanges(keys []*intrav1.RangeKey) (ids []storage.RangeID, err error) {
 	return ids, nil
 }
 
-func (c *Coordinator) replace(ctx context.Context, most int, ids []storage.RangeID) ([]storage.RangeID, error) {
-	ctx, cancel := context.WithTimeout(ctx, headPatience)
+func (c *Coordinator) replaceLocally(ctx context.Context, most int, ids []storage.RangeID) ([]storage.RangeID, error) {
+	ctx, cancel := context.WithTimeout(ctx, ensureOpenTimeout)
 	defer cancel()
 	for try := 1; ; try++ {
 		known, err := c.deps.ControlPlane.CachedActiveTopic(ids[0].Topic)
@@ -107,7 +107,7 @@ func (c *Coordinator) replace(ctx context.Context, most int, ids []storage.Range
 		switch {
 		case err == nil:
 			into := next.Range(ids[0]).Children
-			c.openHeads(ctx, into)
+			c.openFirstSegments(ctx, into)
 			return into, nil
 		case final || !errors.Is(err, storage.ErrConflict):
 			return nil, err
@@ -137,8 +137,8 @@ func (c *Coordinator) replaceOnce(ctx context.Context, t *metadata.Topic, most i
 	if err == nil || final || !errors.Is(err, storage.ErrConflict) || errors.As(err, &level) || len(open) == 0 {
 		return next, final || level != nil, err
 	}
-	defer c.change(ids)()
-	found, err := c.closeTogether(ctx, open)
+	defer c.markReplacing(ids)()
+	found, err := c.sealTogether(ctx, open)
 	for _, f := range found {
 		cmd.Seals = append(cmd.Seals, f.seal)
 	}
@@ -154,9 +154,9 @@ func (c *Coordinator) replaceOnce(ctx context.Context, t *metadata.Topic, most i
 	return next, final, err
 }
 
-// change has those who want to write to ranges wait until they have been replaced, or not. Else each writer whose batch comes back would have the segment closed, too, and a next
+// markReplacing has those who want to write to ranges wait until they have been replaced, or not. Else each writer whose batch comes back would have the segment closed, too, and a next
 // one opened in the range that is to end.
-func (c *Coordinator) change(ids []storage.RangeID) (over func()) {
+func (c *Coordinator) markReplacing(ids []storage.RangeID) (over func()) {
 	done := make(chan struct{})
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -175,8 +175,8 @@ func (c *Coordinator) change(ids []storage.RangeID) (over func()) {
 	}
 }
 
-// unchanged waits until a range is not being replaced, or ctx ends.
-func (c *Coordinator) unchanged(ctx context.Context, id storage.RangeID) {
+// awaitReplacement waits until a range is not being replaced, or ctx ends.
+func (c *Coordinator) awaitReplacement(ctx context.Context, id storage.RangeID) {
 	c.mu.Lock()
 	done := c.changes[id]
 	c.mu.Unlock()
@@ -188,32 +188,32 @@ func (c *Coordinator) unchanged(ctx context.Context, id storage.RangeID) {
 	}
 }
 
-// found is the end of a segment that a pass has found, and holds until it is told whether that is recorded.
-type found struct {
+// pendingSeal is the end of a segment that a pass has found, and holds until it is told whether that is recorded.
+type pendingSeal struct {
 	seal     *metadata.SealSegment
 	recorded chan<- bool
 }
 
-// closeTogether runs a pass over each segment and returns what they have found. With an error, too, the caller tells those that have found something.
-func (c *Coordinator) closeTogether(ctx context.Context, open []storage.SegmentID) (all []found, err error) {
+// sealTogether runs a pass over each segment and returns what they have found. With an error, too, the caller tells those that have found something.
+func (c *Coordinator) sealTogether(ctx context.Context, open []storage.SegmentID) (all []pendingSeal, err error) {
 	why := replication.ReasonSplit
 	if len(open) > 1 {
 		why = replication.ReasonMerge
 	}
-	held, over := make(chan found), make(chan error, len(open))
+	held, over := make(chan pendingSeal), make(chan error, len(open))
 	done := make(chan struct{}) // nobody listens to held any more
 	defer close(done)
 	for _, id := range open {
 		hold := func(_ context.Context, seal *metadata.SealSegment) bool {
 			recorded := make(chan bool, 1)
 			select {
-			case held <- found{seal, recorded}:
+			case held <- pendingSeal{seal, recorded}:
 				return <-recorded
 			case <-done:
 				return false
 			}
 		}
-		if !c.spawn(func(ctx context.Context) { over <- c.runPass(ctx, id, why, nil, hold) }) {
+		if !c.spawn(func(ctx context.Context) { over <- c.runSealProtocol(ctx, id, why, nil, hold) }) {
 			return nil, storage.ErrClosed
 		}
 	}
@@ -222,7 +222,7 @@ func (c *Coordinator) closeTogether(ctx context.Context, open []storage.SegmentI
 		select {
 		case f := <-held:
 			all = append(all, f)
-			late = time.After(otherHalf)
+			late = time.After(mergePartnerWait)
 		case err := <-over:
 			return all, errors.Join(fmt.Errorf("a segment was closed by somebody else: %w", storage.ErrConflict), err)
 		case <-late:
@@ -234,12 +234,12 @@ func (c *Coordinator) closeTogether(ctx context.Context, open []storage.SegmentI
 	return all, nil
 }
 
-// openHeads opens the first segments of new ranges at once, so that no write waits for that. Where it fails the first write tries again.
-func (c *Coordinator) openHeads(ctx context.Context, ids []storage.RangeID) {
+// openFirstSegments opens the first segments of new ranges at once, so that no write waits for that. Where it fails the first write tries again.
+func (c *Coordinator) openFirstSegments(ctx context.Context, ids []storage.RangeID) {
 	over := make(chan error, len(ids))
 	for _, id := range ids {
 		if !c.spawn(func(ctx context.Context) {
-			_, err := c.ensureHead(ctx, id)
+			_, err := c.ensureOpenLocally(ctx, id)
 			over <- err
 		}) {
 			return
@@ -258,10 +258,10 @@ func (s *Server) ReplaceRanges(ctx context.Context, req *intrav1.ReplaceRangesRe
 	if err != nil {
 		return nil, err
 	}
-	if len(ids) == 0 || !s.c.leads(ids[0].Topic) {
+	if len(ids) == 0 || !s.c.isCoordinatorOf(ids[0].Topic) {
 		return nil, fmt.Errorf("the topic is coordinated elsewhere: %w", storage.ErrStaleRoute)
 	}
-	next, err := s.c.replace(ctx, int(req.GetAtMost()), ids)
+	next, err := s.c.replaceLocally(ctx, int(req.GetAtMost()), ids)
 	if err != nil {
 		return nil, err
 	}

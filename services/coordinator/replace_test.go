@@ -64,8 +64,8 @@ func TestWritersWaitForASplit(t *testing.T) {
 		writer := make(chan error, 1)
 		w.OnReplace = func() {
 			w.OnReplace = nil
-			go func() { _, err := c.ensureHead(t.Context(), whole); writer <- err }()
-			c.startPass(storage.SegmentID{Range: whole}, replication.ReasonFenced) // as a fenced replica asks
+			go func() { _, err := c.ensureOpenLocally(t.Context(), whole); writer <- err }()
+			c.startSeal(storage.SegmentID{Range: whole}, replication.ReasonFenced) // as a fenced replica asks
 			synctest.Wait()
 		}
 		if _, err := c.Replace(t.Context(), whole); err != nil {
@@ -105,7 +105,7 @@ func TestCoordinatorThatStopsAnswering(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB)
 		topic := w.AddTopic("orders")
 		began := time.Now()
-		err := w.coordinator().ask(t.Context(), topic.UID, brokerB, func(ctx context.Context) error {
+		err := w.coordinator().callCoordinator(t.Context(), topic.UID, brokerB, func(ctx context.Context) error {
 			<-ctx.Done()
 			return ctx.Err()
 		})

@@ -88,7 +88,7 @@ func heads(t *testing.T, w *world, c *Coordinator, topics []*metadata.Topic) {
 	for _, topic := range topics {
 		go func() {
 			for {
-				_, err := c.ensureHead(ctx, w.Topic(topic.UID).Owners()[0].ID)
+				_, err := c.ensureOpenLocally(ctx, w.Topic(topic.UID).Owners()[0].ID)
 				if err == nil || ctx.Err() != nil {
 					done <- err
 					return
@@ -133,13 +133,13 @@ func TestFullDisksAreToldAsFull(t *testing.T) {
 		r := w.Topic(topic.UID).Owners()[0].ID
 		w.all(func(b *fakecluster.Broker) { b.OpenErr = storage.ErrDiskFull })
 		for range 10 {
-			if _, err := c.ensureHead(t.Context(), r); !errors.Is(err, storage.ErrDiskFull) || errors.Is(err, storage.ErrUnavailable) {
+			if _, err := c.ensureOpenLocally(t.Context(), r); !errors.Is(err, storage.ErrDiskFull) || errors.Is(err, storage.ErrUnavailable) {
 				t.Fatal(err)
 			}
 			after(time.Second)
 		}
 		w.all(func(b *fakecluster.Broker) { b.OpenErr = nil })
-		if seg, err := c.ensureHead(t.Context(), r); err != nil || seg.ID.Seq != 0 {
+		if seg, err := c.ensureOpenLocally(t.Context(), r); err != nil || seg.ID.Seq != 0 {
 			t.Errorf("with room the head is %+v, %v", seg, err)
 		}
 	})
@@ -153,7 +153,7 @@ func TestFailedStorageCountsForNothing(t *testing.T) {
 		c := w.coordinator()
 		quiet := w.AddOpen(w.AddTopic("quiet"), 2, brokerB, brokerA, brokerC)
 		w.AddSealed(w.AddTopic("sealed"), brokerA, brokerB, brokerC)
-		if s := w.repair(c).Shortage(false); s.Segments != 0 {
+		if s := w.repair(c).CountUnderReplicated(false); s.Segments != 0 {
 			t.Fatalf("all is well: %+v", s)
 		}
 		w.Do(func() { w.Brokers[brokerB].Failed = true })
@@ -163,7 +163,7 @@ func TestFailedStorageCountsForNothing(t *testing.T) {
 		if r.Open == nil || slices.Contains(r.Open.Replicas, brokerB) || w.Segment(quiet.ID).State != metadata.SegmentSealed {
 			t.Errorf("the range has %+v", r.Open)
 		}
-		if s := w.repair(c).Shortage(false); s.Segments != 2 || s.Missing == 0 {
+		if s := w.repair(c).CountUnderReplicated(false); s.Segments != 2 || s.Missing == 0 {
 			t.Errorf("copies on it count: %+v", s)
 		}
 	})
@@ -214,7 +214,7 @@ func TestPassThatEndsAnywhereIsTakenUp(t *testing.T) {
 						}
 					}
 				})
-				over = c.pass(ctx, seg.ID, why) == nil && ctx.Err() == nil
+				over = c.sealSegment(ctx, seg.ID, why) == nil && ctx.Err() == nil
 				c.spawn(w.repair(c).Upkeep.FinishLoop)
 				c.spawn(c.reconcileLoop)
 				after(15 * time.Second)
@@ -247,7 +247,7 @@ func TestDeletedTopicWaitsQuietly(t *testing.T) {
 			t.Errorf("told %d times in five minutes", n)
 		}
 		w.Do(func() { w.Brokers[brokerC].Unreachable = false })
-		after(removeAgain)
+		after(removeRetryDelay)
 		if _, ok := w.CachedTopicByUID(topic.UID); ok {
 			t.Error("the topic is still there")
 		}

@@ -109,10 +109,10 @@ func (s *Server) Handler() http.Handler {
 		}
 	}
 	nothing := func() string { return "" }
-	mux.HandleFunc("GET /{$}", s.page)
+	mux.HandleFunc("GET /{$}", s.servePage)
 	mux.Handle("GET /livez", answer(func() error { return nil }, nothing)) // a failed disk or a lost quorum is no reason to be killed
-	mux.Handle("GET /startupz", answer(s.startedUp, nothing))
-	mux.Handle("GET /readyz", answer(s.ReadyForReads, s.faults))
+	mux.Handle("GET /startupz", answer(s.checkStartup, nothing))
+	mux.Handle("GET /readyz", answer(s.ReadyForReads, s.describeWarnings))
 	mux.Handle("GET /metrics", s.deps.Metrics)
 	profiles := http.NewServeMux()
 	profiles.HandleFunc("/debug/pprof/", pprof.Index)
@@ -120,12 +120,12 @@ func (s *Server) Handler() http.Handler {
 	profiles.HandleFunc("/debug/pprof/profile", pprof.Profile)
 	profiles.HandleFunc("/debug/pprof/symbol", pprof.Symbol)
 	profiles.HandleFunc("/debug/pprof/trace", pprof.Trace)
-	mux.Handle("/debug/pprof/", s.ownMachine(profiles))
+	mux.Handle("/debug/pprof/", s.restrictToLoopback(profiles))
 	return mux
 }
 
-// ownMachine keeps callers of other machines from what shows a broker's memory and takes its time, unless the configuration lets them.
-func (s *Server) ownMachine(next http.Handler) http.Handler {
+// restrictToLoopback keeps callers of other machines from what shows a broker's memory and takes its time, unless the configuration lets them.
+func (s *Server) restrictToLoopback(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		host, _, err := net.SplitHostPort(r.RemoteAddr)
 		if !s.cfg.Profiling && (err != nil || !transport.IsLoopback(host)) {

@@ -19,7 +19,7 @@ func TestProfilesAreForThisMachine(t *testing.T) {
 		r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/debug/pprof/cmdline", nil)
 		r.RemoteAddr = c.from
 		w := httptest.NewRecorder()
-		s.ownMachine(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})).ServeHTTP(w, r)
+		s.restrictToLoopback(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})).ServeHTTP(w, r)
 		if w.Code != c.want {
 			t.Errorf("%+v: %d", c, w.Code)
 		}

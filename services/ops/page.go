@@ -47,14 +47,14 @@ type pageTopic struct {
 	Blocked          string
 }
 
-// page shows a person what this broker knows. It asks nobody, so it comes also where the others are gone.
-func (s *Server) page(w http.ResponseWriter, r *http.Request) {
+// servePage shows a person what this broker knows. It asks nobody, so it comes also where the others are gone.
+func (s *Server) servePage(w http.ResponseWriter, r *http.Request) {
 	o := overview{Health: "Ready"}
 	if err := s.ReadyForReads(); err != nil {
 		o.Health = "Not ready: " + err.Error()
 	}
 	if s.deps.Starting() == nil {
-		s.show(&o, r.FormValue("prefix"), r.FormValue("after"))
+		s.fillOverview(&o, r.FormValue("prefix"), r.FormValue("after"))
 	}
 	var out bytes.Buffer
 	if err := pageTemplate.Execute(&out, o); err != nil {
@@ -70,11 +70,11 @@ func (s *Server) page(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func (s *Server) show(o *overview, prefix, after string) {
+func (s *Server) fillOverview(o *overview, prefix, after string) {
 	st := s.broker.ControlPlane.Status()
-	o.Faults, o.ID, o.Version, o.Cluster, o.Level = s.faults(), s.broker.ID.String(), s.broker.Version, st.Cluster.String(), int(st.Level)
+	o.Faults, o.ID, o.Version, o.Cluster, o.Level = s.describeWarnings(), s.broker.ID.String(), s.broker.Version, st.Cluster.String(), int(st.Level)
 	o.API = s.broker.API
-	o.Written, o.Read = s.flow(storage.TopicUID{})
+	o.Written, o.Read = s.formatRates(storage.TopicUID{})
 	free, total := s.broker.DiskSpace()
 	o.Disk = fmt.Sprintf("%s free of %s", humanize.IBytes(free), humanize.IBytes(total))
 	for _, m := range s.broker.ControlPlane.CachedState().Brokers {
@@ -98,7 +98,7 @@ func (s *Server) show(o *overview, prefix, after string) {
 	}
 	for _, t := range topics {
 		e := pageTopic{Name: t.Name, Policy: cmp.Or(t.Policy, root.DefaultPolicy), Ranges: len(t.Owners()), Segments: t.Segments()}
-		e.Written, e.Read = s.flow(t.UID)
+		e.Written, e.Read = s.formatRates(t.UID)
 		for _, r := range t.Owners() {
 			e.Blocked = cmp.Or(e.Blocked, s.broker.Blocked(r.ID))
 		}
@@ -106,8 +106,8 @@ func (s *Server) show(o *overview, prefix, after string) {
 	}
 }
 
-// flow words how much is written to a topic and read from it here; nothing where there is none.
-func (s *Server) flow(topic storage.TopicUID) (written, read string) {
+// formatRates words how much is written to a topic and read from it here; nothing where there is none.
+func (s *Server) formatRates(topic storage.TopicUID) (written, read string) {
 	words := func(r Rate) string {
 		if r.Records < 0.1 {
 			return ""

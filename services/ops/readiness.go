@@ -33,7 +33,7 @@ func (s *Server) Ready() error {
 		return errors.New("storage has failed")
 	case !s.broker.Settled():
 		return errors.New("replicas of the last start are being verified")
-	case s.diskFull():
+	case s.checkDiskFull():
 		free, _ := s.broker.DiskSpace()
 		return fmt.Errorf("%w: %d bytes are free, which is too little above the reserve: nothing new is taken here, reads go on", storage.ErrDiskFull, free)
 	case s.broker.RaftFull():
@@ -51,19 +51,19 @@ func (s *Server) ReadyForReads() error {
 	return err
 }
 
-// faults are what a person should look at though the broker serves.
-func (s *Server) faults() string {
+// describeWarnings are what a person should look at though the broker serves.
+func (s *Server) describeWarnings() string {
 	out := s.broker.GossipFault()
 	if err := s.Ready(); errors.Is(err, storage.ErrDiskFull) {
 		out = strings.TrimPrefix(out+"\n"+err.Error(), "\n")
 	}
-	if st := s.broker.ControlPlane.Status(); st.Unled > 0 {
-		out = strings.TrimPrefix(fmt.Sprintf("%s\n%d of %d metadata groups have no leader that this broker can reach: their topics can't be used here, see `malachi cluster status`", out, st.Unled, len(st.Vnodes)), "\n")
+	if st := s.broker.ControlPlane.Status(); st.Leaderless > 0 {
+		out = strings.TrimPrefix(fmt.Sprintf("%s\n%d of %d metadata groups have no leader that this broker can reach: their topics can't be used here, see `malachi cluster status`", out, st.Leaderless, len(st.Vnodes)), "\n")
 	}
 	return out
 }
 
-func (s *Server) startedUp() error {
+func (s *Server) checkStartup() error {
 	if err := s.deps.Starting(); err != nil {
 		return err
 	}
@@ -73,8 +73,8 @@ func (s *Server) startedUp() error {
 	return nil
 }
 
-// diskFull looks now: who asks has just met it, perhaps.
-func (s *Server) diskFull() bool {
+// checkDiskFull looks now: who asks has just met it, perhaps.
+func (s *Server) checkDiskFull() bool {
 	s.broker.Store.CheckSpace()
 	return s.broker.Store.DiskFull()
 }

@@ -143,7 +143,7 @@ func Choose(key uint64, brokers []Broker, n int, rules Rules) ([]storage.BrokerI
 		return nil, fmt.Errorf("a choice of %d brokers, of at least %d: %w", n, least, storage.ErrInvalid)
 	}
 	c := chooser{rules: rules, short: Shortage{Wanted: least, SpreadBy: rules.SpreadBy}}
-	if err := c.load(key, brokers); err != nil {
+	if err := c.scoreCandidates(key, brokers); err != nil {
 		return nil, err
 	}
 	if rules.Hard && rules.MinDomains > 1 {
@@ -160,8 +160,8 @@ func Choose(key uint64, brokers []Broker, n int, rules Rules) ([]storage.BrokerI
 	if len(c.fit) < least {
 		return nil, &c.short
 	}
-	c.choose(n)
-	if d := c.reached(); d < c.short.WantedDomains {
+	c.selectBrokers(n)
+	if d := c.countDomains(); d < c.short.WantedDomains {
 		c.short.Domains = min(c.short.Domains, d)
 		return nil, &c.short
 	}
@@ -188,8 +188,8 @@ type chooser struct {
 	chosen  []candidate
 }
 
-// load scores the brokers that may be chosen and counts the others.
-func (c *chooser) load(key uint64, brokers []Broker) error {
+// scoreCandidates scores the brokers that may be chosen and counts the others.
+func (c *chooser) scoreCandidates(key uint64, brokers []Broker) error {
 	c.domains = map[string]int{}
 	seen := make(map[storage.BrokerID]bool, len(brokers))
 	for _, b := range brokers {
@@ -223,25 +223,25 @@ func (c *chooser) load(key uint64, brokers []Broker) error {
 	return nil
 }
 
-// choose takes the kept, then the good, then the avoided, each with the domains in mind, and puts the first in its place.
-func (c *chooser) choose(n int) {
-	c.take(n, func(b candidate) bool { return b.kept })
+// selectBrokers takes the kept, then the good, then the avoided, each with the domains in mind, and puts the first in its place.
+func (c *chooser) selectBrokers(n int) {
+	c.addEligible(n, func(b candidate) bool { return b.kept })
 	for penalty := range maxPenalty + 1 {
-		c.take(n, func(b candidate) bool { return b.penalty == penalty })
+		c.addEligible(n, func(b candidate) bool { return b.penalty == penalty })
 	}
-	for c.reached() < c.short.WantedDomains && c.swap() { // a hard rule counts for more than what failed lately
+	for c.countDomains() < c.short.WantedDomains && c.swapForNewDomain() { // a hard rule counts for more than what failed lately
 	}
 	slices.SortFunc(c.chosen, func(a, b candidate) int {
 		return cmp.Or(cmp.Compare(a.penalty, b.penalty), cmp.Compare(b.score, a.score), cmp.Compare(a.id, b.id))
 	})
 }
 
-// take adds eligible brokers until n are chosen: always the highest score among the domains of which the fewest are chosen.
-func (c *chooser) take(n int, eligible func(candidate) bool) {
+// addEligible adds eligible brokers until n are chosen: always the highest score among the domains of which the fewest are chosen.
+func (c *chooser) addEligible(n int, eligible func(candidate) bool) {
 	for len(c.chosen) < n {
 		best := -1
 		for i, b := range c.fit {
-			if !eligible(b) || c.has(b.id) {
+			if !eligible(b) || c.isChosen(b.id) {
 				continue
 			}
 			if best < 0 || c.domains[b.domain] < c.domains[c.fit[best].domain] {
@@ -251,12 +251,12 @@ func (c *chooser) take(n int, eligible func(candidate) bool) {
 		if best < 0 {
 			return
 		}
-		c.add(c.fit[best])
+		c.addCandidate(c.fit[best])
 	}
 }
 
-// swap puts the best broker of a domain that is not reached in the place of the lowest that shares its domain; kept ones go last.
-func (c *chooser) swap() bool {
+// swapForNewDomain puts the best broker of a domain that is not reached in the place of the lowest that shares its domain; kept ones go last.
+func (c *chooser) swapForNewDomain() bool {
 	in := slices.IndexFunc(c.fit, func(b candidate) bool { return b.domain != "" && c.domains[b.domain] == 0 })
 	if in < 0 {
 		return false
@@ -272,20 +272,20 @@ func (c *chooser) swap() bool {
 	}
 	c.domains[c.chosen[out].domain]--
 	c.chosen = slices.Delete(c.chosen, out, out+1)
-	c.add(c.fit[in])
+	c.addCandidate(c.fit[in])
 	return true
 }
 
-func (c *chooser) add(b candidate) {
+func (c *chooser) addCandidate(b candidate) {
 	c.domains[b.domain]++
 	c.chosen = append(c.chosen, b)
 }
 
-func (c *chooser) has(id storage.BrokerID) bool {
+func (c *chooser) isChosen(id storage.BrokerID) bool {
 	return slices.ContainsFunc(c.chosen, func(b candidate) bool { return b.id == id })
 }
 
-func (c *chooser) reached() (n int) {
+func (c *chooser) countDomains() (n int) {
 	for d, k := range c.domains {
 		if k > 0 && d != "" {
 			n++

@@ -9,23 +9,23 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// errNoHead refuses a batch that no primary took before the deadline.
-var errNoHead = fmt.Errorf("no head took the batch within the deadline: %w", storage.ErrUnavailable)
+// errNoOpenSegment refuses a batch that no primary took before the deadline.
+var errNoOpenSegment = fmt.Errorf("no head took the batch within the deadline: %w", storage.ErrUnavailable)
 
-// errBehind refuses a batch that was not sent, because it would have overtaken one that no primary has answered for.
-var errBehind = fmt.Errorf("an earlier batch of the request has had no answer within the deadline: %w", storage.ErrUnavailable)
+// errEarlierBatchPending refuses a batch that was not sent, because it would have overtaken one that no primary has answered for.
+var errEarlierBatchPending = fmt.Errorf("an earlier batch of the request has had no answer within the deadline: %w", storage.ErrUnavailable)
 
-// late is errNoHead with what refused the batch last, if anything did.
-func late(last error) error {
+// wrapTimeout is errNoOpenSegment with what refused the batch last, if anything did.
+func wrapTimeout(last error) error {
 	if last == nil {
-		return errNoHead
+		return errNoOpenSegment
 	}
-	return fmt.Errorf("%w: %w", errNoHead, last)
+	return fmt.Errorf("%w: %w", errNoOpenSegment, last)
 }
 
-// blocked refuses a batch whose range takes none now, and says why.
-func blocked(why error) error {
-	return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: "the range takes nothing now", Retry: headWait, Cause: why}
+// wrapBlocked refuses a batch whose range takes none now, and says why.
+func wrapBlocked(why error) error {
+	return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: "the range takes nothing now", Retry: segmentWait, Cause: why}
 }
 
 // stage is the step at which a write failed.
@@ -88,13 +88,13 @@ func (c *call) handleFailure(w *write, err error, at stage) (retry bool) {
 		w.err = err
 		return true
 	case actionSplit:
-		c.halve(w)
+		c.splitInHalves(w)
 	case actionUnknown:
-		c.end(w, unknown, err)
+		c.finishWrite(w, unknown, err)
 	case actionBlocked:
-		c.refuse(w, blocked(err))
+		c.rejectWrite(w, wrapBlocked(err))
 	case actionReject:
-		c.refuse(w, err)
+		c.rejectWrite(w, err)
 	}
 	return false
 }

@@ -24,8 +24,8 @@ import (
 )
 
 const (
-	// deadline is how long a request may take if the caller sets no nearer one.
-	deadline = 10 * time.Second
+	// defaultDeadline is how long a request may take if the caller sets no nearer one.
+	defaultDeadline = 10 * time.Second
 	// maxDeadline is how long a request that waits for failovers may take if the caller allows it.
 	maxDeadline = time.Minute
 )
@@ -79,12 +79,12 @@ func New(deps Deps) *Service {
 // Produce appends. See the API.
 func (s *Service) Produce(ctx context.Context, req *v1.ProduceRequest) (*v1.ProduceResponse, error) {
 	began := time.Now()
-	t, err := s.topic(ctx, req.GetTopic())
+	t, err := s.findTopic(ctx, req.GetTopic())
 	if err != nil {
 		return nil, err
 	}
 	strict := len(req.GetRecords()) > 0 && !req.GetAllowPartial()
-	limit := deadline
+	limit := defaultDeadline
 	at, bounded := ctx.Deadline()
 	if strict && bounded {
 		limit = maxDeadline
@@ -95,13 +95,13 @@ func (s *Service) Produce(ctx context.Context, req *v1.ProduceRequest) (*v1.Prod
 		defer cancel()
 	}
 	for {
-		writes, err := s.check(t, req)
+		writes, err := s.parseRequest(t, req)
 		if err != nil {
 			return nil, err
 		}
 		c := newCall(s, t, writes, strict)
 		if c.run(ctx); !c.topicDeleted {
-			return s.answer(t.UID, writes, strict, began)
+			return s.buildResponse(t.UID, writes, strict, began)
 		}
 		// The name came from the cache and may belong to a new topic by now. What
 		// went into the deleted one is gone, so the whole request is repeated.
@@ -118,7 +118,7 @@ func (s *Service) Produce(ctx context.Context, req *v1.ProduceRequest) (*v1.Prod
 	}
 }
 
-func (s *Service) topic(ctx context.Context, name string) (*metadata.Topic, error) {
+func (s *Service) findTopic(ctx context.Context, name string) (*metadata.Topic, error) {
 	if t, ok := s.deps.Topics.CachedTopic(name); ok {
 		return t, nil
 	}
@@ -133,7 +133,7 @@ func (s *Service) topic(ctx context.Context, name string) (*metadata.Topic, erro
 
 // GetRoutes lists the slices of the active ranges.
 func (s *Service) GetRoutes(ctx context.Context, req *v1.GetRoutesRequest) (*v1.GetRoutesResponse, error) {
-	t, err := s.topic(ctx, req.GetTopic())
+	t, err := s.findTopic(ctx, req.GetTopic())
 	if err != nil {
 		return nil, err
 	}

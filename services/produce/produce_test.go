@@ -355,12 +355,12 @@ func TestWhatIsKnownOfAnAppend(t *testing.T) {
 		{name: "both refused later", first: at(time.Second, storage.ErrStorageFailed), second: refuses(storage.ErrOverloaded), whole: storage.ErrStorageFailed, lasts: time.Second},
 		{name: "one is refused", first: at(0, nil), second: refuses(storage.ErrDiskFull), failed: [2]error{nil, storage.ErrDiskFull}},
 		{name: "one is unknown", first: at(time.Second, storage.ErrOutcomeUnknown), second: at(0, nil), failed: [2]error{storage.ErrOutcomeUnknown, nil}, unknown: [2]bool{true, false}, lasts: time.Second},
-		{name: "one is not answered", first: at(time.Hour, nil), second: refuses(storage.ErrDiskFull), failed: [2]error{storage.ErrOutcomeUnknown, storage.ErrDiskFull}, unknown: [2]bool{true, false}, lasts: deadline},
+		{name: "one is not answered", first: at(time.Hour, nil), second: refuses(storage.ErrDiskFull), failed: [2]error{storage.ErrOutcomeUnknown, storage.ErrDiskFull}, unknown: [2]bool{true, false}, lasts: defaultDeadline},
 		{
-			name: "no head within the deadline", first: refuses(storage.ErrFenced), second: refuses(storage.ErrFenced), whole: storage.ErrUnavailable, lasts: deadline,
+			name: "no head within the deadline", first: refuses(storage.ErrFenced), second: refuses(storage.ErrFenced), whole: storage.ErrUnavailable, lasts: defaultDeadline,
 			noHead: func(ctx context.Context) error { <-ctx.Done(); return storage.ErrUnavailable },
 		},
-		{name: "every head refuses after it was queued", first: at(3*time.Second, storage.ErrFenced), second: at(0, nil), failed: [2]error{storage.ErrUnavailable, nil}, unknown: [2]bool{true, false}, lasts: deadline},
+		{name: "every head refuses after it was queued", first: at(3*time.Second, storage.ErrFenced), second: at(0, nil), failed: [2]error{storage.ErrUnavailable, nil}, unknown: [2]bool{true, false}, lasts: defaultDeadline},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -428,7 +428,7 @@ func TestCallersDeadline(t *testing.T) {
 			start := time.Now()
 			res, err := w.service().Produce(ctx, &v1.ProduceRequest{Topic: "t", Batches: [][]byte{w.batch("1", "k")}})
 			cancel()
-			if took := time.Since(start); took != min(d, deadline) {
+			if took := time.Since(start); took != min(d, defaultDeadline) {
 				t.Errorf("with %v it took %v", d, took)
 			}
 			if err != nil || !res.GetResults()[0].GetError().GetDetail().GetOutcomeUnknown() {
@@ -580,21 +580,21 @@ func TestPartIsCutAgain(t *testing.T) {
 	to := &metadata.Segment{}
 	whole := &write{header: batch.Header{Records: 4}}
 	c := newCall(New(Deps{}), &metadata.Topic{}, []*write{whole}, false)
-	low, high := &write{indexes: []int32{0, 2}, to: to}, &write{indexes: []int32{1, 3}}
-	c.replace(whole, []*write{low, high})
-	first, second := &write{indexes: high.places([]uint32{0}), to: to}, &write{indexes: high.places([]uint32{1}), to: to}
-	c.replace(high, []*write{first, second})
-	for _, a := range []answer{{w: first, at: 1}, {w: second, at: 1}, {w: low, err: storage.ErrDiskFull}} {
-		if c.open == 0 {
+	low, high := &write{indexes: []int32{0, 2}, segment: to}, &write{indexes: []int32{1, 3}}
+	c.replaceWithParts(whole, []*write{low, high})
+	first, second := &write{indexes: high.mapRecordIndexes([]uint32{0}), segment: to}, &write{indexes: high.mapRecordIndexes([]uint32{1}), segment: to}
+	c.replaceWithParts(high, []*write{first, second})
+	for _, a := range []appendResult{{w: first, at: 1}, {w: second, at: 1}, {w: low, err: storage.ErrDiskFull}} {
+		if c.pending == 0 {
 			t.Fatal("it is over, and a part has no answer")
 		}
-		c.tell(a)
-		c.hear()
+		c.postResult(a)
+		c.drainResults()
 	}
-	if c.open != 0 {
-		t.Errorf("every part has an answer, and %d are waited for", c.open)
+	if c.pending != 0 {
+		t.Errorf("every part has an answer, and %d are waited for", c.pending)
 	}
-	res, err := c.s.answer(topicUID, c.writes, false, time.Now())
+	res, err := c.s.buildResponse(topicUID, c.writes, false, time.Now())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -661,7 +661,7 @@ func TestUnknownRecordsFailTheCall(t *testing.T) {
 		if test.first == nil {
 			first.state = written
 		}
-		res, err := New(Deps{}).answer(topicUID, []*write{first, second}, false, time.Now())
+		res, err := New(Deps{}).buildResponse(topicUID, []*write{first, second}, false, time.Now())
 		if (err != nil) != test.fails || len(res.GetResults()) != map[bool]int{true: 0, false: 2}[test.fails] {
 			t.Errorf("%s: %v, %v", name, res, err)
 		}

@@ -13,52 +13,52 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// headWait is how long a refused batch waits for the range's next segment before it looks again.
-const headWait = 100 * time.Millisecond
+// segmentWait is how long a refused batch waits for the range's next segment before it looks again.
+const segmentWait = 100 * time.Millisecond
 
-// maxSeekers bounds for how many ranges a request looks for the next segment at once.
-const maxSeekers = 8
+// maxLookups bounds for how many ranges a request looks for the next segment at once.
+const maxLookups = 8
 
-// send takes a write down to the range that owns it: in parts, if it straddles ranges. A write that its range does not take now is sent again: the others do not wait for
+// sendWrite takes a write down to the range that owns it: in parts, if it straddles ranges. A write that its range does not take now is sent again: the others do not wait for
 // it.
-func (c *call) send(ctx context.Context, w *write) {
-	t, r, err := c.route(w)
+func (c *call) sendWrite(ctx context.Context, w *write) {
+	t, r, err := c.findRange(w)
 	if err == nil && ctx.Err() != nil {
-		err = blocked(late(w.err)) // nobody would hear what became of it
+		err = wrapBlocked(wrapTimeout(w.err)) // nobody would hear what became of it
 	}
 	if err != nil {
-		c.refuse(w, err)
+		c.rejectWrite(w, err)
 		return
 	}
 	if !r.Slice.Holds(w.header.Highest) {
-		parts, err := cut(w, slicesOf(w, t.Owners()))
+		parts, err := splitWrite(w, slicesOf(w, t.Owners()))
 		if err != nil {
-			c.refuse(w, err)
+			c.rejectWrite(w, err)
 			return
 		}
-		c.replace(w, parts)
+		c.replaceWithParts(w, parts)
 		for _, p := range parts {
-			c.send(ctx, p)
+			c.sendWrite(ctx, p)
 		}
 		return
 	}
-	w.of = r.ID
+	w.rangeID = r.ID
 	head, sure := r.Open, false
-	if w.next != nil && w.next.ID.Range == r.ID && (head == nil || w.next.ID.Seq >= head.ID.Seq) {
-		head, sure = w.next, true
+	if w.nextSegment != nil && w.nextSegment.ID.Range == r.ID && (head == nil || w.nextSegment.ID.Seq >= head.ID.Seq) {
+		head, sure = w.nextSegment, true
 	}
-	w.next = nil
-	if !sure && (head == nil || w.state == returned && w.to.ID == head.ID) { // what returned a write may be served again: EnsureHead finds out
-		c.seek(ctx, r, w, true)
+	w.nextSegment = nil
+	if !sure && (head == nil || w.state == needsRetry && w.segment.ID == head.ID) { // what returned a write may be served again: EnsureHead finds out
+		c.startSegmentLookup(ctx, r, w, true)
 		return
 	}
-	if err := c.hand(ctx, r, head, w); err != nil && c.handleFailure(w, err, stageSubmit) {
-		c.seek(ctx, r, w, !sure && isNotServed(err))
+	if err := c.appendToPrimary(ctx, r, head, w); err != nil && c.handleFailure(w, err, stageSubmit) {
+		c.startSegmentLookup(ctx, r, w, !sure && isNotServed(err))
 	}
 }
 
-// route finds the range that owns the first key of a write.
-func (c *call) route(w *write) (*metadata.Topic, *metadata.Range, error) {
+// findRange finds the range that owns the first key of a write.
+func (c *call) findRange(w *write) (*metadata.Topic, *metadata.Range, error) {
 	t, err := c.s.deps.Topics.CachedActiveTopic(c.topic)
 	if err != nil {
 		return nil, nil, err
@@ -81,11 +81,11 @@ func slicesOf(w *write, owners []*metadata.Range) []storage.Slice {
 	return into
 }
 
-// cut parts a write, in keyspace order.
-func cut(w *write, into []storage.Slice) ([]*write, error) {
+// splitWrite parts a write, in keyspace order.
+func splitWrite(w *write, into []storage.Slice) ([]*write, error) {
 	cut, err := batch.Split(w.data, into)
 	if err != nil {
-		return nil, badBatch(w.index, err)
+		return nil, wrapBatchError(w.index, err)
 	}
 	parts := make([]*write, 0, len(cut))
 	for _, p := range cut {
@@ -93,13 +93,13 @@ func cut(w *write, into []storage.Slice) ([]*write, error) {
 		if err != nil {
 			return nil, err
 		}
-		parts = append(parts, &write{index: w.index, indexes: w.places(p.Indexes), header: h, data: p.Data})
+		parts = append(parts, &write{index: w.index, indexes: w.mapRecordIndexes(p.Indexes), header: h, data: p.Data})
 	}
 	return parts, nil
 }
 
-// places turns places within a write into those that the caller knows.
-func (w *write) places(within []uint32) []int32 {
+// mapRecordIndexes turns places within a write into those that the caller knows.
+func (w *write) mapRecordIndexes(within []uint32) []int32 {
 	out := make([]int32, len(within))
 	for i, at := range within {
 		if out[i] = int32(at); w.indexes != nil {
@@ -109,52 +109,52 @@ func (w *write) places(within []uint32) []int32 {
 	return out
 }
 
-// hand gives a write to the primary of a segment. It must not overtake an earlier one of its range: only what goes to the same segment, on this broker, stays in
+// appendToPrimary gives a write to the primary of a segment. It must not overtake an earlier one of its range: only what goes to the same segment, on this broker, stays in
 // order by itself. An error means that nothing was appended.
-func (c *call) hand(ctx context.Context, r *metadata.Range, head *metadata.Segment, w *write) error {
-	c.hear()
-	for c.overtakes(r, head) {
-		if !c.await(ctx) {
-			return errBehind
+func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *metadata.Segment, w *write) error {
+	c.drainResults()
+	for c.wouldOvertake(r, head) {
+		if !c.awaitResult(ctx) {
+			return errEarlierBatchPending
 		}
 	}
-	w.to, w.state = head, waiting
-	if c.behind(w) {
-		c.sendAgain(w)
+	w.segment, w.state = head, waiting
+	if c.hasEarlierRetry(w) {
+		c.retryElsewhere(w)
 		return nil
 	}
-	err := c.s.deps.Router.Append(head, w.data, func(a wire.Appended, err error) { c.tell(answer{w, a.AppendTime, a.Duplicate, err}) })
+	err := c.s.deps.Router.Append(head, w.data, func(a wire.Appended, err error) { c.postResult(appendResult{w, a.AppendTime, a.Duplicate, err}) })
 	if err == nil {
-		c.sent(w, r)
+		c.markInFlight(w, r)
 	}
 	return err
 }
 
-// seek has a write sent again once its range may take it: when EnsureHead has found its next segment, or else when its record has changed, or in a little while. The
+// startSegmentLookup has a write sent again once its range may take it: when EnsureHead has found its next segment, or else when its record has changed, or in a little while. The
 // other ranges of the request go on meanwhile.
-func (c *call) seek(ctx context.Context, r *metadata.Range, w *write, ensure bool) {
+func (c *call) startSegmentLookup(ctx context.Context, r *metadata.Range, w *write, ensure bool) {
 	if err := c.s.deps.Topics.CheckContact(c.name); err != nil && !c.strict {
-		c.refuse(w, err) // this broker would not learn of the next segment, and the client can try another
+		c.rejectWrite(w, err) // this broker would not learn of the next segment, and the client can try another
 		return
 	}
 	backOff := errors.Is(w.err, storage.ErrUnavailable) // EnsureHead may return the segment that refused it
-	w.seeks = true
-	c.later(w)
-	if c.seeking[r.ID] {
+	w.awaitsSegment = true
+	c.queueRetry(w)
+	if c.lookingUp[r.ID] {
 		return
 	}
-	if c.seeking == nil {
-		c.seeking, c.places = map[storage.RangeID]bool{}, make(chan struct{}, maxSeekers)
+	if c.lookingUp == nil {
+		c.lookingUp, c.lookupSlots = map[storage.RangeID]bool{}, make(chan struct{}, maxLookups)
 	}
-	c.seeking[r.ID] = true
-	c.seekers.Go(func() {
-		if backOff && pause.For(ctx, headWait) != nil {
+	c.lookingUp[r.ID] = true
+	c.lookups.Go(func() {
+		if backOff && pause.For(ctx, segmentWait) != nil {
 			return
 		}
-		f := found{of: r.ID}
+		f := lookupResult{rangeID: r.ID}
 		select {
-		case c.places <- struct{}{}:
-			defer func() { <-c.places }()
+		case c.lookupSlots <- struct{}{}:
+			defer func() { <-c.lookupSlots }()
 		case <-ctx.Done():
 			return
 		}
@@ -165,18 +165,18 @@ func (c *call) seek(ctx context.Context, r *metadata.Range, w *write, ensure boo
 			f.err = fmt.Errorf("%s: %w", f.err.Error(), storage.ErrUnavailable)
 		}
 		if !ensure || classify(f.err, stageLookup, c.strict) == actionRetry {
-			c.awaitHead(ctx, r)
+			c.awaitRangeChange(ctx, r)
 		}
 		c.mu.Lock()
-		c.found = append(c.found, f)
+		c.lookupResults = append(c.lookupResults, f)
 		c.mu.Unlock()
-		c.wake()
+		c.signalResult()
 	})
 }
 
-// awaitHead waits until the range's record has changed, or a little.
-func (c *call) awaitHead(ctx context.Context, r *metadata.Range) {
-	wait, cancel := context.WithTimeout(ctx, headWait)
+// awaitRangeChange waits until the range's record has changed, or a little.
+func (c *call) awaitRangeChange(ctx context.Context, r *metadata.Range) {
+	wait, cancel := context.WithTimeout(ctx, segmentWait)
 	defer cancel()
 	// The outcome does not matter: whoever asked looks again.
 	_, _ = c.s.deps.Topics.Await(wait, c.topic, func(t *metadata.Topic) bool {

@@ -68,7 +68,7 @@ func TestRecordsWaitForAFailover(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t, 2)
 			w.roll(w.rangeAt(0))
-			recovered := time.Now().Add(2 * deadline)
+			recovered := time.Now().Add(2 * defaultDeadline)
 			w.noHead = func(context.Context) error {
 				if time.Now().Before(recovered) {
 					return fault
@@ -81,7 +81,7 @@ func TestRecordsWaitForAFailover(t *testing.T) {
 				a.done(nil)
 				return nil
 			}
-			ctx, cancel := context.WithTimeout(t.Context(), 3*deadline)
+			ctx, cancel := context.WithTimeout(t.Context(), 3*defaultDeadline)
 			defer cancel()
 			if _, err := w.service().Produce(ctx, w.recordsRequest()); err != nil || appends != 2 {
 				t.Errorf("%v: %d appends, %v", fault, appends, err)

@@ -22,32 +22,32 @@ func TestWhatHoldingsMean(t *testing.T) {
 	place := metadata.LostPlace{Pos: 300, Bytes: 200, Base: 3, Records: 2}
 	for _, c := range []struct {
 		name   string
-		h      holdings
+		h      inventory
 		object bool
 		want   verdict
 		says   string
 	}{
-		{"one copy is intact", holdings{copies: []holding{{brokerA, true, short}, {brokerB, true, whole}}, away: []storage.BrokerID{brokerC}}, false, copyIntact, "b2 is intact"},
-		{"all together", holdings{left: left(whole)}, false, intactTogether, "hold everything together"},
-		{"all and the object", holdings{left: left(whole), away: []storage.BrokerID{brokerC}}, true, intactWithObject, "its object"},
-		{"only the digest is right", holdings{left: left(whole, place)}, false, dataLost, "2 offsets, from 3 on"},
-		{"one does not answer", holdings{left: left(short), away: []storage.BrokerID{brokerB, brokerC}}, false, brokersAway, "c3 cannot be asked"},
-		{"one is another", holdings{copies: []holding{{brokerA, true, other}}, left: left(short)}, false, copyDiffers, "a1 verifies"},
-		{"the object does not answer", holdings{left: left(short), err: storage.ErrUnavailable}, true, objectAway, "when its bucket answers"},
-		{"all are another", holdings{left: left(other)}, false, allDiffer, "not what is recorded"},
-		{"one has more than all had", holdings{copies: []holding{{brokerA, true, short}}, left: left(holds(4, 400, 4))}, false, copiesChange, "try again"},
-		{"they could not be read", holdings{left: left(short), err: errors.New("no")}, false, copiesChange, "try again"},
-		{"the rest is nowhere", holdings{copies: []holding{{brokerA, true, short}}, left: left(short), err: storage.ErrCorrupt}, true, dataLost, "4 offsets, from 6 on"},
+		{"one copy is intact", inventory{copies: []replicaState{{brokerA, true, short}, {brokerB, true, whole}}, offline: []storage.BrokerID{brokerC}}, false, copyIntact, "b2 is intact"},
+		{"all together", inventory{recoverable: left(whole)}, false, intactTogether, "hold everything together"},
+		{"all and the object", inventory{recoverable: left(whole), offline: []storage.BrokerID{brokerC}}, true, intactWithObject, "its object"},
+		{"only the digest is right", inventory{recoverable: left(whole, place)}, false, dataLost, "2 offsets, from 3 on"},
+		{"one does not answer", inventory{recoverable: left(short), offline: []storage.BrokerID{brokerB, brokerC}}, false, brokersOffline, "c3 cannot be asked"},
+		{"one is another", inventory{copies: []replicaState{{brokerA, true, other}}, recoverable: left(short)}, false, copyDiffers, "a1 verifies"},
+		{"the object does not answer", inventory{recoverable: left(short), err: storage.ErrUnavailable}, true, objectUnavailable, "when its bucket answers"},
+		{"all are another", inventory{recoverable: left(other)}, false, allDiffer, "not what is recorded"},
+		{"one has more than all had", inventory{copies: []replicaState{{brokerA, true, short}}, recoverable: left(holds(4, 400, 4))}, false, copiesChange, "try again"},
+		{"they could not be read", inventory{recoverable: left(short), err: errors.New("no")}, false, copiesChange, "try again"},
+		{"the rest is nowhere", inventory{copies: []replicaState{{brokerA, true, short}}, recoverable: left(short), err: storage.ErrCorrupt}, true, dataLost, "4 offsets, from 6 on"},
 	} {
 		seg := &metadata.Segment{End: 10, DataBytes: 1000, Digest: 77}
 		if c.object {
 			seg.Object = &metadata.Object{}
 		}
-		got := c.h.verdict(seg)
-		if says := c.h.advice(seg, got); got != c.want || !strings.Contains(says, c.says) {
+		got := c.h.assessLoss(seg)
+		if says := c.h.formatAdvice(seg, got); got != c.want || !strings.Contains(says, c.says) {
 			t.Errorf("%s: %d, %q, want %d", c.name, got, says, c.want)
 		}
-		if lost := c.h.resolution(seg).CanLoseFrom != nil; lost != (c.want == dataLost) {
+		if lost := c.h.buildResolution(seg).CanLoseFrom != nil; lost != (c.want == dataLost) {
 			t.Errorf("%s: something can be given up: %v", c.name, lost)
 		}
 	}

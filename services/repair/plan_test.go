@@ -17,8 +17,8 @@ import (
 func (w *world) step(c *Service, id storage.SegmentID) *metadata.UpdateReplicas {
 	w.T.Helper()
 	t := w.Topic(id.Range.Topic)
-	cmd := c.copyStep(t, t.Segment(id), c.deps.Brokers(), 0)
-	if cmd == nil || dropsCopy(t.Segment(id), cmd) && !c.othersProved(w.T.Context(), t.Segment(id), cmd) {
+	cmd := c.planReplicaChange(t, t.Segment(id), c.deps.Brokers(), 0)
+	if cmd == nil || dropsReplica(t.Segment(id), cmd) && !c.verifyOtherReplicas(w.T.Context(), t.Segment(id), cmd) {
 		return nil
 	}
 	if _, err := w.UpdateReplicas(w.T.Context(), *cmd); err != nil {
@@ -32,7 +32,7 @@ func TestCopyIsMadeBeforeOneIsDropped(t *testing.T) {
 	inv.Covers(t, "INV-R1")
 	leaves := map[string]func(w *world){
 		"decommissioned": func(w *world) { w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDecommissioning }) },
-		"gone for long":  func(w *world) { w.Absent[brokerC] = goneFor + time.Second },
+		"gone for long":  func(w *world) { w.Absent[brokerC] = replaceAfter + time.Second },
 		"removed": func(w *world) {
 			w.State.Brokers = slices.DeleteFunc(w.State.Brokers, func(b root.Broker) bool { return b.ID == brokerC })
 			w.State.Removed = []storage.BrokerID{brokerC}
@@ -184,9 +184,9 @@ func TestCopyWithoutAPlaceToGoStays(t *testing.T) {
 	w = newWorld(t, brokerA, brokerB, brokerC, brokerD)
 	c = w.service()
 	seg = w.AddSealed(w.AddTopic("t"), brokerA, brokerB, brokerC)
-	w.Absent[brokerC] = goneFor - time.Second
+	w.Absent[brokerC] = replaceAfter - time.Second
 	if cmd := w.step(c, seg.ID); cmd != nil {
-		t.Fatalf("a broker was away for less than %v, and it does %+v", goneFor, cmd)
+		t.Fatalf("a broker was away for less than %v, and it does %+v", replaceAfter, cmd)
 	}
 }
 
@@ -195,9 +195,9 @@ func TestTargetThatLeavesIsGivenUp(t *testing.T) {
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD, 0xe5)
 	c := w.service()
 	seg := w.AddSealed(w.AddTopic("t"), brokerA, brokerB, brokerC)
-	w.Absent[brokerC] = goneFor + time.Second
+	w.Absent[brokerC] = replaceAfter + time.Second
 	target := w.step(c, seg.ID).Broker
-	w.Absent[target] = goneFor + time.Second
+	w.Absent[target] = replaceAfter + time.Second
 	if cmd := w.step(c, seg.ID); cmd.Change != metadata.ReplicaDrop || cmd.Broker != target {
 		t.Fatalf("%+v", cmd)
 	}
@@ -339,18 +339,18 @@ func TestShortageIsTold(t *testing.T) {
 	first := w.AddSealed(topic, brokerA, brokerB, brokerC)
 	second := w.AddSealed(topic, brokerA, brokerB)
 	w.AddOpen(topic, 2, brokerB, brokerD)
-	if s, want := c.Shortage(false), (Shortage{Segments: 1, Missing: 1000, Open: 1}); s != want {
+	if s, want := c.CountUnderReplicated(false), (UnderReplication{Segments: 1, Missing: 1000, Open: 1}); s != want {
 		t.Errorf("%+v, want %+v", s, want)
 	}
 	w.step(c, second.ID)
 	w.Do(func() { w.Absent[brokerC], w.Absent[brokerA] = time.Second, time.Second })
-	if s, want := c.Shortage(true), (Shortage{Segments: 2, Missing: 4000, Coming: 1, ComingBytes: 1000, Open: 1}); s != want {
+	if s, want := c.CountUnderReplicated(true), (UnderReplication{Segments: 2, Missing: 4000, Incoming: 1, IncomingBytes: 1000, Open: 1}); s != want {
 		t.Errorf("%+v, want %+v", s, want)
 	}
 	w.Do(func() { clear(w.Absent) })
 	w.steps(first.ID)
 	w.steps(second.ID)
-	if s, want := c.Shortage(false), (Shortage{Open: 1}); s != want {
+	if s, want := c.CountUnderReplicated(false), (UnderReplication{Open: 1}); s != want {
 		t.Errorf("%+v, want %+v", s, want)
 	}
 }
@@ -362,7 +362,7 @@ func TestThinSegmentIsRepairedBeforeTheBacklog(t *testing.T) {
 	seg := *w.AddSealed(topic, brokerA, brokerB)
 	c := w.service()
 	for _, seg.Thin = range []bool{false, true} {
-		if cmd := c.copyStep(topic, &seg, w.Candidates(), incomingMost); (cmd != nil) != seg.Thin {
+		if cmd := c.planReplicaChange(topic, &seg, w.Candidates(), maxIncoming); (cmd != nil) != seg.Thin {
 			t.Errorf("thin %v: %+v", seg.Thin, cmd)
 		}
 	}

@@ -49,7 +49,7 @@ type ControlPlane interface {
 
 // Coordinator manages open segments. See coordinator.Coordinator for the contracts.
 type Coordinator interface {
-	AskPass(storage.SegmentID, replication.Reason)
+	RequestSeal(storage.SegmentID, replication.Reason)
 	SealWithout(ctx context.Context, id storage.SegmentID, lost []storage.BrokerID) error
 	NextPolicy(*metadata.Range) (root.Policy, error)
 	StorageFailedFor(storage.BrokerID) time.Duration
@@ -102,8 +102,8 @@ type Service struct {
 func New(cfg Config, deps Deps) *Service {
 	s := &Service{cfg: cfg, deps: deps, log: deps.Logger}
 	s.Upkeep = upkeep.New(upkeep.Deps{
-		Self: cfg.Self, Boot: cfg.Boot, ControlPlane: deps.ControlPlane, Topics: s.topics(false), Own: deps.Replicas(cfg.Self),
-		Local: deps.Local, Copies: deps.Copies, Store: deps.Store, AskPass: deps.Coordinator.AskPass, Logger: deps.Logger,
+		Self: cfg.Self, Boot: cfg.Boot, ControlPlane: deps.ControlPlane, Topics: s.listTopics(false), Own: deps.Replicas(cfg.Self),
+		Local: deps.Local, Copies: deps.Copies, Store: deps.Store, RequestSeal: deps.Coordinator.RequestSeal, Logger: deps.Logger,
 	})
 	return s
 }
@@ -112,13 +112,13 @@ func New(cfg Config, deps Deps) *Service {
 func (s *Service) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.Upkeep.Run(ctx) })
-	g.Go(func() error { s.copiesLoop(ctx); return nil })
-	g.Go(func() error { s.dropLoop(ctx); return nil })
+	g.Go(func() error { s.addReplicasLoop(ctx); return nil })
+	g.Go(func() error { s.dropReplicasLoop(ctx); return nil })
 	return g.Wait()
 }
 
-// way is the path to a broker's replicas. storage.ErrUnavailable: there is none now.
-func (s *Service) way(b storage.BrokerID) (Replicas, error) {
+// replicaClient is the path to a broker's replicas. storage.ErrUnavailable: there is none now.
+func (s *Service) replicaClient(b storage.BrokerID) (Replicas, error) {
 	w := s.deps.Replicas(b)
 	if w == nil {
 		return nil, fmt.Errorf("broker %s is not there: %w", b, storage.ErrUnavailable)
@@ -126,17 +126,17 @@ func (s *Service) way(b storage.BrokerID) (Replicas, error) {
 	return w, nil
 }
 
-func (s *Service) leads(uid storage.TopicUID) bool {
+func (s *Service) isCoordinatorOf(uid storage.TopicUID) bool {
 	b, ok := s.deps.ControlPlane.CoordinatorOf(uid)
 	return ok && b == s.cfg.Self
 }
 
-// topics are the topics that this broker knows of, or only those that it leads.
-func (s *Service) topics(led bool) iter.Seq[*metadata.Topic] {
+// listTopics are the topics that this broker knows of, or only those that it leads.
+func (s *Service) listTopics(led bool) iter.Seq[*metadata.Topic] {
 	return func(yield func(*metadata.Topic) bool) {
 		for _, v := range s.deps.ControlPlane.Vnodes() {
 			for _, t := range s.deps.ControlPlane.CachedTopics(v) {
-				if (!led || s.leads(t.UID)) && !yield(t) {
+				if (!led || s.isCoordinatorOf(t.UID)) && !yield(t) {
 					return
 				}
 			}

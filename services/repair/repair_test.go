@@ -53,11 +53,11 @@ func TestReplicasOnFailedStorageMoveAfterDelay(t *testing.T) {
 		if !s.Upkeep.Settled() {
 			t.Error("Run did not check the local replicas")
 		}
-		if s.leaves(brokerB) {
+		if s.shouldEvacuate(brokerB) {
 			t.Error("replicas move immediately")
 		}
-		<-time.After(2 * goneFor)
-		if !s.leaves(brokerB) {
+		<-time.After(2 * replaceAfter)
+		if !s.shouldEvacuate(brokerB) {
 			t.Error("replicas never move")
 		}
 	})

@@ -18,9 +18,9 @@ import (
 )
 
 const (
-	resolvePatience = 10 * time.Minute // one Resolve call, which reads whole replicas
-	verifyTimeout   = time.Minute      // reading one replica
-	pingTimeout     = time.Second
+	resolveTimeout = 10 * time.Minute // one Resolve call, which reads whole replicas
+	verifyTimeout  = time.Minute      // reading one replica
+	pingTimeout    = time.Second
 )
 
 // Resolution is what is left of a segment, and what became of an order to give the rest up.
@@ -52,7 +52,7 @@ func (s *Service) Resolve(ctx context.Context, id storage.SegmentID, lostFrom *s
 		return Resolution{}, fmt.Errorf("resolve %s: the topic's metadata has no leader: %w", id, storage.ErrUnavailable)
 	}
 	if b == s.cfg.Self {
-		return s.resolve(ctx, id, lostFrom, giveUp)
+		return s.resolveLocally(ctx, id, lostFrom, giveUp)
 	}
 	client, err := s.deps.Peers.Client(b)
 	if err != nil {
@@ -70,8 +70,8 @@ func (s *Service) Resolve(ctx context.Context, id storage.SegmentID, lostFrom *s
 	return fromResolveResponse(res), nil
 }
 
-func (s *Service) resolve(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (Resolution, error) {
-	ctx, cancel := context.WithTimeout(ctx, resolvePatience)
+func (s *Service) resolveLocally(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (Resolution, error) {
+	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
 	t, err := s.deps.ControlPlane.CachedActiveTopic(id.Range.Topic)
 	if err == nil {
@@ -104,8 +104,8 @@ func (s *Service) resolveSealed(ctx context.Context, t *metadata.Topic, seg *met
 	if !seg.HasData() {
 		return Resolution{Advice: "it holds nothing that could be lost"}, nil
 	}
-	h := s.gather(ctx, seg)
-	out := h.resolution(seg)
+	h := s.inspectReplicas(ctx, seg)
+	out := h.buildResolution(seg)
 	if lostFrom == nil {
 		return out, nil
 	}
@@ -120,10 +120,10 @@ func (s *Service) resolveSealed(ctx context.Context, t *metadata.Topic, seg *met
 		return out, err
 	}
 	cmd := metadata.ResolveSegment{
-		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion), Nonce: nonce, LostFrom: h.left.End.Next(), Places: h.left.Lost,
+		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion), Nonce: nonce, LostFrom: h.recoverable.End.Next(), Places: h.recoverable.Lost,
 	}
-	if h.left.End > storage.EndBefore(seg.Base) {
-		cmd.DataBytes, cmd.Digest = uint64(h.left.Bytes), h.left.Digest
+	if h.recoverable.End > storage.EndBefore(seg.Base) {
+		cmd.DataBytes, cmd.Digest = uint64(h.recoverable.Bytes), h.recoverable.Digest
 	}
 	if _, err := s.deps.ControlPlane.ResolveSegment(ctx, cmd); err != nil {
 		return out, err
@@ -136,32 +136,32 @@ func (s *Service) resolveSealed(ctx context.Context, t *metadata.Topic, seg *met
 	return out, nil
 }
 
-// gather asks every broker that should hold a copy of a sealed segment how far it verifies. If none is intact, all of them are read together, with the object.
-func (s *Service) gather(ctx context.Context, seg *metadata.Segment) (h holdings) {
+// inspectReplicas asks every broker that should hold a copy of a sealed segment how far it verifies. If none is intact, all of them are read together, with the object.
+func (s *Service) inspectReplicas(ctx context.Context, seg *metadata.Segment) (h inventory) {
 	for _, b := range slices.Concat(seg.Replicas, seg.Incoming()) {
-		have, err := s.prefix(ctx, b, seg.ID, heal.Recorded(seg).End)
+		have, err := s.verifyPrefix(ctx, b, seg.ID, heal.Recorded(seg).End)
 		if err != nil {
 			have = wire.Prefix{Fault: err.Error()}
-			if !s.gone(b) {
-				h.away = append(h.away, b)
+			if !s.isDecommissioned(b) {
+				h.offline = append(h.offline, b)
 			}
 		}
-		h.copies = append(h.copies, holding{b, err == nil, have})
+		h.copies = append(h.copies, replicaState{b, err == nil, have})
 	}
-	if len(h.intact(seg)) > 0 {
+	if len(h.listIntact(seg)) > 0 {
 		return h
 	}
-	h.left, h.err = s.deps.Copies.Assemble(ctx, seg)
-	for _, b := range h.left.Silent {
-		if !s.gone(b) && !slices.Contains(h.away, b) {
-			h.away = append(h.away, b)
+	h.recoverable, h.err = s.deps.Copies.Assemble(ctx, seg)
+	for _, b := range h.recoverable.Unreachable {
+		if !s.isDecommissioned(b) && !slices.Contains(h.offline, b) {
+			h.offline = append(h.offline, b)
 		}
 	}
 	return h
 }
 
-func (s *Service) prefix(ctx context.Context, b storage.BrokerID, id storage.SegmentID, limit storage.End) (wire.Prefix, error) {
-	w, err := s.way(b)
+func (s *Service) verifyPrefix(ctx context.Context, b storage.BrokerID, id storage.SegmentID, limit storage.End) (wire.Prefix, error) {
+	w, err := s.replicaClient(b)
 	if err != nil {
 		return wire.Prefix{}, err
 	}
@@ -170,8 +170,8 @@ func (s *Service) prefix(ctx context.Context, b storage.BrokerID, id storage.Seg
 	return w.Prefix(ctx, id, limit)
 }
 
-// gone reports whether an operator has given a broker up: decommissioning, or removed.
-func (s *Service) gone(b storage.BrokerID) bool {
+// isDecommissioned reports whether an operator has given a broker up: decommissioning, or removed.
+func (s *Service) isDecommissioned(b storage.BrokerID) bool {
 	rec, known := s.deps.ControlPlane.CachedState().Broker(b)
 	return !known || rec.State == root.BrokerDecommissioning
 }
@@ -181,11 +181,11 @@ func (s *Service) resolveOpen(ctx context.Context, seg *metadata.Segment, giveUp
 	var there, away, gone []storage.BrokerID
 	for _, b := range seg.Replicas {
 		state := CopyState{Broker: b}
-		switch err := s.answers(ctx, b, seg.ID); {
+		switch err := s.pingReplica(ctx, b, seg.ID); {
 		case err == nil:
 			state.Reached = true
 			there = append(there, b)
-		case s.gone(b):
+		case s.isDecommissioned(b):
 			state.Fault = err.Error()
 			gone = append(gone, b)
 		default:
@@ -194,7 +194,7 @@ func (s *Service) resolveOpen(ctx context.Context, seg *metadata.Segment, giveUp
 		}
 		out.Copies = append(out.Copies, state)
 	}
-	may, advice := mayGiveUp(seg, there, away, gone)
+	may, advice := canDeclareLost(seg, there, away, gone)
 	out.Advice = advice
 	if !giveUp {
 		return out, nil
@@ -210,8 +210,8 @@ func (s *Service) resolveOpen(ctx context.Context, seg *metadata.Segment, giveUp
 	return out, nil
 }
 
-func (s *Service) answers(ctx context.Context, b storage.BrokerID, id storage.SegmentID) error {
-	w, err := s.way(b)
+func (s *Service) pingReplica(ctx context.Context, b storage.BrokerID, id storage.SegmentID) error {
+	w, err := s.replicaClient(b)
 	if err != nil {
 		return err
 	}
@@ -233,7 +233,7 @@ func (h ResolveHandler) Resolve(ctx context.Context, req *intrav1.ResolveRequest
 	if err != nil {
 		return nil, err
 	}
-	if !h.Service.leads(id.Range.Topic) {
+	if !h.Service.isCoordinatorOf(id.Range.Topic) {
 		return nil, fmt.Errorf("topic %s is coordinated elsewhere: %w", id.Range.Topic, storage.ErrStaleRoute)
 	}
 	var from *storage.Offset
@@ -241,7 +241,7 @@ func (h ResolveHandler) Resolve(ctx context.Context, req *intrav1.ResolveRequest
 		o := storage.Offset(req.GetLostFrom())
 		from = &o
 	}
-	res, err := h.Service.resolve(ctx, id, from, req.GetGiveUp())
+	res, err := h.Service.resolveLocally(ctx, id, from, req.GetGiveUp())
 	if err != nil {
 		return nil, err
 	}

@@ -116,7 +116,7 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 		}
 		return attempt == 1, nil
 	}
-	deps := Deps{Store: store, Logger: slog.New(slog.DiscardHandler), Peers: peers, AskPass: func(_ storage.SegmentID, why replication.Reason) {
+	deps := Deps{Store: store, Logger: slog.New(slog.DiscardHandler), Peers: peers, RequestSeal: func(_ storage.SegmentID, why replication.Reason) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		c.asked[why]++
@@ -128,7 +128,7 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 	}
 	b.Service = New(cfg, deps)
 	b.router = router.New(router.Config{Self: b.id, Boot: boot, ProduceDeadline: cfg.ProduceDeadline}, router.Deps{
-		Local: b.Service, Store: store, Peers: peers, AskPass: deps.AskPass,
+		Local: b.Service, Store: store, Peers: peers, RequestSeal: deps.RequestSeal,
 		Impaired: func(storage.BrokerID) bool { return false }, Damaged: func(storage.SegmentID) {},
 	})
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -351,7 +351,7 @@ func TestFencedPrimaryWaitsForTheRecord(t *testing.T) {
 	}
 	f.gate.Unlock()
 	g.gate.Unlock()
-	p.resolve(id, 2, nil)
+	p.resolveWaiters(id, 2, nil)
 	if o := <-first; o.err != nil || o.a.Base != 1 {
 		t.Errorf("below the recorded end: %+v", o)
 	}
@@ -376,7 +376,7 @@ func TestDoubtAcknowledgesNothing(t *testing.T) {
 	if _, err := p.Fence(t.Context(), id, nil); err != nil {
 		t.Fatal(err)
 	}
-	p.Doubt(id, 1)
+	p.ResolveAsUnknown(id, 1)
 	if o := <-first; !errors.Is(o.err, storage.ErrOutcomeUnknown) {
 		t.Errorf("held by one of two: %+v", o)
 	}

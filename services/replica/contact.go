@@ -10,8 +10,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// contactPatience bounds one round of questions.
-const contactPatience = 2 * time.Second
+// contactTimeout bounds one round of questions.
+const contactTimeout = 2 * time.Second
 
 // contact shares rounds of questions to the followers among those who want to know: whoever comes while a round is under way waits for the next.
 type contact struct {
@@ -30,7 +30,7 @@ func (s *Service) Contact(ctx context.Context, id storage.SegmentID) error {
 	if _, err := s.Committed(id); err != nil {
 		return err
 	}
-	p, err := s.serving(id)
+	p, err := s.requirePrimary(id)
 	if err != nil {
 		return err
 	}
@@ -43,7 +43,7 @@ func (s *Service) Contact(ctx context.Context, id storage.SegmentID) error {
 	}
 	r := p.contact.next
 	if !p.contact.running {
-		p.contact.running = s.work.Start(p.ask)
+		p.contact.running = s.work.Start(p.runContactRounds)
 	}
 	p.mu.Unlock()
 	select {
@@ -54,8 +54,8 @@ func (s *Service) Contact(ctx context.Context, id storage.SegmentID) error {
 	}
 }
 
-// ask runs rounds while somebody waits for one.
-func (p *primary) ask(ctx context.Context) {
+// runContactRounds runs rounds while somebody waits for one.
+func (p *primary) runContactRounds(ctx context.Context) {
 	for {
 		p.mu.Lock()
 		r := p.contact.next
@@ -66,14 +66,14 @@ func (p *primary) ask(ctx context.Context) {
 			return
 		}
 		p.mu.Unlock()
-		r.err = p.askAll(ctx)
+		r.err = p.probeFollowers(ctx)
 		close(r.over)
 	}
 }
 
-// askAll asks every follower whether it still follows, and returns when a quorum does, or cannot.
-func (p *primary) askAll(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, contactPatience)
+// probeFollowers asks every follower whether it still follows, and returns when a quorum does, or cannot.
+func (p *primary) probeFollowers(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, contactTimeout)
 	defer cancel()
 	p.mu.Lock()
 	closed, quorum := p.fenced, p.quorum
@@ -88,7 +88,7 @@ func (p *primary) askAll(ctx context.Context) error {
 	answers := make(chan bool, len(p.feeds))
 	for _, f := range p.feeds {
 		if !p.s.work.Start(func(context.Context) {
-			a, err := f.to.call(ctx, &intrav1.ShipRequest{From: uint64(p.s.cfg.Self), Boot: uint64(p.s.cfg.Boot), Appends: []*intrav1.SegmentAppend{{Segment: rpc.SegmentKey(p.id)}}})
+			a, err := f.to.callFollower(ctx, &intrav1.ShipRequest{From: uint64(p.s.cfg.Self), Boot: uint64(p.s.cfg.Boot), Appends: []*intrav1.SegmentAppend{{Segment: rpc.SegmentKey(p.id)}}})
 			answers <- err == nil && a[0].GetRefusal() == intrav1.Refusal_REFUSAL_UNSPECIFIED
 		}) {
 			return storage.ErrClosed

@@ -19,9 +19,9 @@ import (
 // that the range had at the recorded end of its last segment. It lies in front of the data of this one then, for those who come next.
 
 const (
-	// rememberFor is how long after the last segment was closed the producers of a range are known,
+	// minDedupWindow is how long after the last segment was closed the producers of a range are known,
 	// unless Config.ProducerExpiry is longer.
-	rememberFor = time.Hour
+	minDedupWindow = time.Hour
 	// tablePause is the longest one between two attempts to read it.
 	tablePause = 250 * time.Millisecond
 	// expiredTimeout bounds a read from the bucket for producers that have expired.
@@ -30,8 +30,8 @@ const (
 	tablePage = 4 << 20
 )
 
-// held is an append that waits for the table.
-type held struct {
+// heldAppend is an append that waits for the table.
+type heldAppend struct {
 	h     batch.Header
 	data  []byte
 	since time.Time
@@ -43,24 +43,24 @@ type dedupState struct {
 	table      *producers.Table // nil until loaded
 	sinceTable int64            // bytes appended since the table was last written to the segment
 
-	holding     bool // new appends queue after the held ones, to preserve order
-	held        []held
-	heldBytes   int64
-	untold      error  // why the table has not loaded yet
-	giveUpTable func() // set while holding
+	holding    bool // new appends queue after the held ones, to preserve order
+	held       []heldAppend
+	heldBytes  int64
+	loadErr    error  // why the table has not loaded yet
+	cancelLoad func() // set while holding
 
 	brokerInflight *atomic.Int64 // held bytes count toward this broker-wide total
 }
 
 // addHeld queues an append until the table has loaded.
-func (d *dedupState) addHeld(a held) {
+func (d *dedupState) addHeld(a heldAppend) {
 	d.held = append(d.held, a)
 	d.heldBytes += int64(len(a.data))
 	d.brokerInflight.Add(int64(len(a.data)))
 }
 
 // takeHeld takes the first n held appends out. Called with mu held.
-func (d *dedupState) takeHeld(n int) (taken []held) {
+func (d *dedupState) takeHeld(n int) (taken []heldAppend) {
 	taken, d.held = d.held[:n:n], d.held[n:]
 	for i := range taken {
 		d.heldBytes -= int64(len(taken[i].data))
@@ -69,49 +69,49 @@ func (d *dedupState) takeHeld(n int) (taken []held) {
 	return taken
 }
 
-// overdue takes out what was held for longer than the deadline, and says why. Called with mu held.
-func (d *dedupState) overdue(now time.Time, deadline time.Duration) ([]held, error) {
+// takeExpired takes out what was held for longer than the deadline, and says why. Called with mu held.
+func (d *dedupState) takeExpired(now time.Time, deadline time.Duration) ([]heldAppend, error) {
 	n := 0
 	for n < len(d.held) && now.Sub(d.held[n].since) > deadline {
 		n++
 	}
 	why := fmt.Errorf("what producers have written before cannot be read yet: %w", storage.ErrUnavailable)
-	if d.untold != nil {
-		why = fmt.Errorf("%w: %w", why, d.untold)
+	if d.loadErr != nil {
+		why = fmt.Errorf("%w: %w", why, d.loadErr)
 	}
 	return d.takeHeld(n), why
 }
 
 // explainHold returns why appends wait for the table, or "". Called with mu held.
 func (d *dedupState) explainHold() string {
-	if d.table != nil || d.untold == nil {
+	if d.table != nil || d.loadErr == nil {
 		return ""
 	}
-	return "its last sealed segment is needed to detect duplicates: " + storage.Text(d.untold)
+	return "its last sealed segment is needed to detect duplicates: " + storage.Text(d.loadErr)
 }
 
-// hold keeps an append back until the table was read. Called with mu held.
-func (p *primary) hold(now time.Time, h *batch.Header, b []byte, done func(wire.Appended, error)) error {
+// holdAppend keeps an append back until the table was read. Called with mu held.
+func (p *primary) holdAppend(now time.Time, h *batch.Header, b []byte, done func(wire.Appended, error)) error {
 	if !p.dedup.holding {
 		ctx, cancel := context.WithCancel(p.s.work.Context())
-		if !p.s.work.Start(func(context.Context) { defer cancel(); p.begin(ctx) }) {
+		if !p.s.work.Start(func(context.Context) { defer cancel(); p.loadTableAndResume(ctx) }) {
 			cancel()
 			return storage.ErrClosed
 		}
-		p.dedup.holding, p.dedup.giveUpTable = true, cancel
+		p.dedup.holding, p.dedup.cancelLoad = true, cancel
 	}
-	p.dedup.addHeld(held{*h, b, now, done})
+	p.dedup.addHeld(heldAppend{*h, b, now, done})
 	return nil
 }
 
-// begin reads the table and appends what was held meanwhile, in order.
-func (p *primary) begin(ctx context.Context) {
+// loadTableAndResume reads the table and appends what was held meanwhile, in order.
+func (p *primary) loadTableAndResume(ctx context.Context) {
 	warnAt := p.s.deps.Now().Add(p.s.cfg.ProduceDeadline)
-	table, err := p.s.history.tableBefore(ctx, p)
+	table, err := p.s.history.loadInitialTable(ctx, p)
 	backoff := pause.Backoff{First: firstPause, Most: tablePause}
 	for wait := backoff.First; err != nil && ctx.Err() == nil; wait = backoff.After(wait) {
 		p.mu.Lock()
-		p.dedup.untold = err
+		p.dedup.loadErr = err
 		p.mu.Unlock()
 		if now := p.s.deps.Now(); now.After(warnAt) {
 			warnAt = now.Add(time.Minute)
@@ -119,7 +119,7 @@ func (p *primary) begin(ctx context.Context) {
 				"segment", p.id.String(), "error", err)
 		}
 		_ = pause.For(ctx, wait)
-		table, err = p.s.history.tableBefore(ctx, p)
+		table, err = p.s.history.loadInitialTable(ctx, p)
 	}
 	p.mu.Lock()
 	p.dedup.table, p.dedup.sinceTable = table, p.s.cfg.TableEvery
@@ -147,8 +147,8 @@ func (p *primary) begin(ctx context.Context) {
 	}
 }
 
-// judge says whether a batch is to be appended: an error refuses it, and of a duplicate the caller is told the outcome of the original. Called with mu held.
-func (p *primary) judge(now time.Time, h *batch.Header, done func(wire.Appended, error)) (appendIt bool, err error) {
+// checkSequence says whether a batch is to be appended: an error refuses it, and of a duplicate the caller is told the outcome of the original. Called with mu held.
+func (p *primary) checkSequence(now time.Time, h *batch.Header, done func(wire.Appended, error)) (appendIt bool, err error) {
 	verdict, at := p.dedup.table.Judge(h)
 	switch verdict {
 	case producers.Stale:
@@ -158,13 +158,13 @@ func (p *primary) judge(now time.Time, h *batch.Header, done func(wire.Appended,
 	case producers.Partly:
 		return false, fmt.Errorf("batch %d of its producer: %w", h.Sequence, storage.ErrResplit)
 	case producers.Duplicate:
-		return false, p.repeat(now, h, at, done)
+		return false, p.ackDuplicate(now, h, at, done)
 	}
 	return true, nil
 }
 
-// repeat gives a duplicate the outcome of its original. Called with mu held.
-func (p *primary) repeat(now time.Time, h *batch.Header, at producers.Place, done func(wire.Appended, error)) error {
+// ackDuplicate gives a duplicate the outcome of its original. Called with mu held.
+func (p *primary) ackDuplicate(now time.Time, h *batch.Header, at producers.Place, done func(wire.Appended, error)) error {
 	end := storage.EndAfter(at.Last, 1)
 	a := wire.Appended{Base: end.Next() - storage.Offset(h.Records), End: end, AppendTime: at.AppendTime, Duplicate: true}
 	here := at.Range == p.id.Range && at.Last >= p.base
@@ -179,7 +179,7 @@ func (p *primary) repeat(now time.Time, h *batch.Header, at producers.Place, don
 	quorum := p.quorum
 	if !p.s.work.Start(func(ctx context.Context) { // what done does is not ours, and may take the lock
 		if !here {
-			if err := p.s.history.holds(ctx, at, quorum); err != nil {
+			if err := p.s.history.checkDurable(ctx, at, quorum); err != nil {
 				done(wire.Appended{}, err)
 				return
 			}
@@ -191,8 +191,8 @@ func (p *primary) repeat(now time.Time, h *batch.Header, at producers.Place, don
 	return nil
 }
 
-// tell writes the table into the segment, if it is due. Called with mu held.
-func (p *primary) tell(now time.Time) error {
+// maybeWriteTable writes the table into the segment, if it is due. Called with mu held.
+func (p *primary) maybeWriteTable(now time.Time) error {
 	if p.dedup.sinceTable < p.s.cfg.TableEvery {
 		return nil
 	}
@@ -205,7 +205,7 @@ func (p *primary) tell(now time.Time) error {
 		if err != nil {
 			return err
 		}
-		if err := p.put(now, &h, b, func(wire.Appended, error) {}); err != nil {
+		if err := p.writeBatch(now, &h, b, func(wire.Appended, error) {}); err != nil {
 			return err
 		}
 	}
@@ -213,10 +213,10 @@ func (p *primary) tell(now time.Time) error {
 	return nil
 }
 
-// keepTable remembers the table of a segment that is fenced, for its successors here. Called with mu held.
-func (p *primary) keepTable() *kept {
+// captureTable remembers the table of a segment that is fenced, for its successors here. Called with mu held.
+func (p *primary) captureTable() *cachedTable {
 	if p.dedup.table == nil || p.machine.Next() == p.base {
 		return nil
 	}
-	return &kept{p.id, storage.EndBefore(p.machine.Next()), p.dedup.table, p.s.deps.Now()}
+	return &cachedTable{p.id, storage.EndBefore(p.machine.Next()), p.dedup.table, p.s.deps.Now()}
 }

@@ -255,7 +255,7 @@ func TestWhatWasCutIsNoOriginal(t *testing.T) {
 	if o := <-s.send(c, 1, next, 2); o.err != nil || o.a.Duplicate {
 		t.Errorf("what was cut is sent again: %+v", o)
 	}
-	c.brokers[0].resolve(seg.ID, 1, nil)
+	c.brokers[0].resolveWaiters(seg.ID, 1, nil)
 	if o := <-lost; !errors.Is(o.err, storage.ErrFenced) {
 		t.Errorf("the first attempt: %+v", o)
 	}
@@ -445,7 +445,7 @@ func TestOnlyUnexpiredProducersWaitForTheBucket(t *testing.T) {
 	r := &metadata.Range{Closed: []*metadata.Segment{&evicted}}
 	h.away.Store(true)
 	for age, want := range map[time.Duration]error{time.Second: storage.ErrUnavailable, 2 * time.Minute: nil} {
-		_, err := c.brokers[1].history.tableOf(t.Context(), h.topic(), r, 1, h.now+storage.Time(age), nil)
+		_, err := c.brokers[1].history.loadRangeTable(t.Context(), h.topic(), r, 1, h.now+storage.Time(age), nil)
 		if !errors.Is(err, want) {
 			t.Errorf("sealed %v ago: %v, want %v", age, err, want)
 		}

@@ -86,7 +86,7 @@ func TestKeptForADeadFollowerIsBounded(t *testing.T) {
 		c.must(p, seg, strings.Repeat("x", 1000))
 	}
 	c.until("little is kept, and no message that it came in", func() bool {
-		m := p.primary(id)
+		m := p.findPrimary(id)
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		kept := 0
@@ -140,8 +140,8 @@ func TestPrimaryThatCannotReadItsCopy(t *testing.T) {
 		}
 		c.until("all is in its file", func() bool {
 			info, err := p.store.Info(id)
-			p.look()
-			return err == nil && info.Written == 20 && p.primary(id).fresh.batches == nil
+			p.runMaintenance()
+			return err == nil && info.Written == 20 && p.findPrimary(id).tailCache.batches == nil
 		})
 		p.disk.Inject(func(op faultfs.Op) error {
 			if op.Kind == faultfs.Read && strings.HasPrefix(op.Name, "segments") {

@@ -14,8 +14,8 @@ import (
 	"github.com/malachilog/malachi/storage/producers"
 )
 
-// kept is the table of a range at an end, from when this process was its primary.
-type kept struct {
+// cachedTable is the table of a range at an end, from when this process was its primary.
+type cachedTable struct {
 	id    storage.SegmentID
 	end   storage.End
 	table *producers.Table // nobody writes to it any more
@@ -28,49 +28,49 @@ type producerHistory struct {
 	deps *Deps
 
 	mu     sync.RWMutex
-	tables map[storage.RangeID]*kept // from the last segment of each range that this process was the primary of
+	tables map[storage.RangeID]*cachedTable // from the last segment of each range that this process was the primary of
 }
 
 // cacheTable saves the final table of a fenced segment, so that its successor need not read it back.
-func (h *producerHistory) cacheTable(k *kept) {
+func (h *producerHistory) cacheTable(k *cachedTable) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.tables[k.id.Range] = k
 }
 
-// forgetTables drops the tables that nobody needs any more.
-func (h *producerHistory) forgetTables(now time.Time) {
+// evictTables drops the tables that nobody needs any more.
+func (h *producerHistory) evictTables(now time.Time) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for id, k := range h.tables {
-		if now.Sub(k.at) > rememberFor {
+		if now.Sub(k.at) > minDedupWindow {
 			delete(h.tables, id)
 		}
 	}
 }
 
-// tableBefore is the table with which the segment of a primary begins.
-func (h *producerHistory) tableBefore(ctx context.Context, p *primary) (*producers.Table, error) {
+// loadInitialTable is the table with which the segment of a primary begins.
+func (h *producerHistory) loadInitialTable(ctx context.Context, p *primary) (*producers.Table, error) {
 	t, err := h.deps.Topic(ctx, p.id.Range.Topic, func(t *metadata.Topic) bool { return t.Segment(p.id) != nil })
 	if err != nil {
 		return nil, err
 	}
 	// Clocks may be set: between two segments the coordinator's count, and from the opening on the time that has passed.
 	now := t.Segment(p.id).CreateTime + storage.Time(h.deps.Now().Sub(p.opened))
-	table, err := h.tableOf(ctx, t, t.Range(p.id.Range), p.id.Seq, now, map[storage.RangeID]*producers.Table{})
+	table, err := h.loadRangeTable(ctx, t, t.Range(p.id.Range), p.id.Seq, now, map[storage.RangeID]*producers.Table{})
 	if err != nil {
 		return nil, err
 	}
 	return producers.Join(p.slice, table), nil
 }
 
-// tableOf is the table of a range at the end of its last segment with records before the one of this number; if there is none, that of its parents. known are those of
+// loadRangeTable is the table of a range at the end of its last segment with records before the one of this number; if there is none, that of its parents. known are those of
 // ranges that were looked at: after splits and merges many ways lead to one.
-func (h *producerHistory) tableOf(ctx context.Context, t *metadata.Topic, r *metadata.Range, before uint32, now storage.Time, known map[storage.RangeID]*producers.Table) (*producers.Table, error) {
+func (h *producerHistory) loadRangeTable(ctx context.Context, t *metadata.Topic, r *metadata.Range, before uint32, now storage.Time, known map[storage.RangeID]*producers.Table) (*producers.Table, error) {
 	for _, seg := range slices.Backward(r.Closed) {
 		switch {
 		case seg.ID.Seq >= before || !seg.HasData():
-		case seg.CreateTime == 0, seg.DeleteTime() != 0, now-seg.SealTime > storage.Time(max(rememberFor, h.cfg.ProducerExpiry)): // a restore has brought it back, or retention takes it
+		case seg.CreateTime == 0, seg.DeleteTime() != 0, now-seg.SealTime > storage.Time(max(minDedupWindow, h.cfg.ProducerExpiry)): // a restore has brought it back, or retention takes it
 			return producers.NewTable(), nil
 		default:
 			expired := len(seg.Replicas) == 0 && now-seg.SealTime > storage.Time(h.cfg.ProducerExpiry)
@@ -85,7 +85,7 @@ func (h *producerHistory) tableOf(ctx context.Context, t *metadata.Topic, r *met
 		}
 		if table == nil {
 			var err error
-			if table, err = h.tableOf(ctx, t, from, from.NextSegment, now, known); err != nil {
+			if table, err = h.loadRangeTable(ctx, t, from, from.NextSegment, now, known); err != nil {
 				return nil, err
 			}
 			known[parent.Range] = table
@@ -113,7 +113,7 @@ func (h *producerHistory) readTable(ctx context.Context, seg *metadata.Segment, 
 	}
 	for {
 		span = min(span, offsets)
-		table, whole, err := h.scan(ctx, seg, end.Next()-storage.Offset(span), end, expired)
+		table, whole, err := h.scanProducers(ctx, seg, end.Next()-storage.Offset(span), end, expired)
 		if err != nil || whole || span == offsets {
 			return table, err
 		}
@@ -121,8 +121,8 @@ func (h *producerHistory) readTable(ctx context.Context, seg *metadata.Segment, 
 	}
 }
 
-// scan makes the table of what lies between from and end. whole reports whether another table was among it.
-func (h *producerHistory) scan(ctx context.Context, seg *metadata.Segment, from storage.Offset, end storage.End,
+// scanProducers makes the table of what lies between from and end. whole reports whether another table was among it.
+func (h *producerHistory) scanProducers(ctx context.Context, seg *metadata.Segment, from storage.Offset, end storage.End,
 	expired bool) (table *producers.Table, whole bool, err error) {
 	table = producers.NewTable()
 	var room []byte
@@ -158,8 +158,8 @@ func (h *producerHistory) scan(ctx context.Context, seg *metadata.Segment, from 
 	return table, whole, nil
 }
 
-// holds reports by nil that what lies at a place of a closed segment is as safe as if it was appended again: by as many disks, or in a bucket.
-func (h *producerHistory) holds(ctx context.Context, at producers.Place, quorum int) error {
+// checkDurable reports by nil that what lies at a place of a closed segment is as safe as if it was appended again: by as many disks, or in a bucket.
+func (h *producerHistory) checkDurable(ctx context.Context, at producers.Place, quorum int) error {
 	t, err := h.deps.Topic(ctx, at.Range.Topic, func(*metadata.Topic) bool { return true })
 	if err != nil {
 		return fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
@@ -181,7 +181,7 @@ func (h *producerHistory) holds(ctx context.Context, at producers.Place, quorum 
 	}
 	whole := 0
 	for _, b := range seg.Replicas {
-		if h.copyIsWhole(ctx, b, seg.ID, end) {
+		if h.isReplicaIntact(ctx, b, seg.ID, end) {
 			whole++
 		}
 	}
@@ -191,8 +191,8 @@ func (h *producerHistory) holds(ctx context.Context, at producers.Place, quorum 
 	return nil
 }
 
-// copyIsWhole asks a broker whether its copy of a segment is sealed at an end.
-func (h *producerHistory) copyIsWhole(ctx context.Context, b storage.BrokerID, id storage.SegmentID, end storage.End) bool {
+// isReplicaIntact asks a broker whether its copy of a segment is sealed at an end.
+func (h *producerHistory) isReplicaIntact(ctx context.Context, b storage.BrokerID, id storage.SegmentID, end storage.End) bool {
 	if b == h.cfg.Self {
 		info, err := h.deps.Store.Info(id)
 		return err == nil && info.State == "sealed" && info.End == end && info.Damaged == nil
@@ -201,7 +201,7 @@ func (h *producerHistory) copyIsWhole(ctx context.Context, b storage.BrokerID, i
 	if err != nil {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(ctx, answerIn)
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	sealed, err := there.SealedAt(ctx, id)
 	return err == nil && sealed == end

@@ -17,8 +17,8 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// waiterLife is how long an append waits for the recorded end after its segment was fenced here: longer than any caller does.
-const waiterLife = time.Minute
+// maxWaiterAge is how long an append waits for the recorded end after its segment was fenced here: longer than any caller does.
+const maxWaiterAge = time.Minute
 
 // primary is a segment that this process opened as its primary and serves.
 type primary struct {
@@ -30,30 +30,30 @@ type primary struct {
 	opened time.Time
 	clock  storage.Time // wall clock at opened, not before the segment's creation time
 
-	mu      sync.Mutex
-	machine *replication.Primary
-	feeds   []*feed      // the other members
-	last    storage.Time // append time of the newest batch
-	bytes   int64        // of data, appended since the open
-	meter   meter
-	most    int64 // SegmentMaxBytes, as of mostAt
-	mostAt  time.Time
+	mu         sync.Mutex
+	machine    *replication.Primary
+	feeds      []*feed      // the other members
+	last       storage.Time // append time of the newest batch
+	bytes      int64        // of data, appended since the open
+	meter      meter
+	maxBytes   int64 // SegmentMaxBytes, as of maxBytesAt
+	maxBytesAt time.Time
 	// inflight is the bytes that are appended and not committed, waiters who wait for them, in the order of their ends.
-	inflight int64
-	waiters  []waiter
-	recent   []shipped // newest batches, for followers on the live path
-	fresh    fresh     // newest batches, for readers
-	fenced   bool      // nothing is appended or shipped any more
-	asked    bool      // an urgent pass was asked for and nothing was committed since
-	askedAt  time.Time
-	watchers map[chan<- struct{}]struct{}
-	contact  contact
-	// drained until: a pass asked to stop accepting. It lapses by itself if no fence follows.
-	drained time.Time
-	idle    chan struct{} // closed when inflight falls to 0 during a drain
-	dedup   dedupState
+	inflight        int64
+	waiters         []waiter
+	recent          []shipped // newest batches, for followers on the live path
+	tailCache       tailCache // newest batches, for readers
+	fenced          bool      // nothing is appended or shipped any more
+	sealRequested   bool      // an urgent pass was asked for and nothing was committed since
+	sealRequestedAt time.Time
+	watchers        map[chan<- struct{}]struct{}
+	contact         contact
+	// drainUntil until: a pass asked to stop accepting. It lapses by itself if no fence follows.
+	drainUntil time.Time
+	idle       chan struct{} // closed when inflight falls to 0 during a drain
+	dedup      dedupState
 	// Since when the own disk has made no progress with what was queued to it, and since when it refuses. Zero: all is well.
-	behind, refusing time.Time
+	stalledSince, rejectingSince time.Time
 }
 
 // waiter is an append that waits for its quorum.
@@ -64,9 +64,9 @@ type waiter struct {
 	done  func(wire.Appended, error)
 }
 
-// fullPatience is how long a primary whose disk is full serves a segment before it asks for a pass. Where every broker's disk is full, passes help nothing, and
+// diskFullDelay is how long a primary whose disk is full serves a segment before it asks for a pass. Where every broker's disk is full, passes help nothing, and
 // come no more often.
-const fullPatience = 10 * time.Second
+const diskFullDelay = 10 * time.Second
 
 // shipped is a batch that followers may still need.
 type shipped struct {
@@ -103,7 +103,7 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 // ErrFenced, ErrSealed, ErrOverloaded, ErrDiskFull, ErrStorageFailed, ErrStaleSequence, ErrFencedProducer, ErrResplit (cut the batch), ErrUnavailable (what
 // its producer has written before cannot be read now).
 func (s *Service) Append(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error {
-	p, err := s.serving(id)
+	p, err := s.requirePrimary(id)
 	if err != nil {
 		return err
 	}
@@ -118,57 +118,57 @@ func (s *Service) Append(id storage.SegmentID, b []byte, done func(wire.Appended
 // was held, and those that are held still come behind it.
 func (p *primary) append(h batch.Header, b []byte, done func(wire.Appended, error), first bool) error {
 	for {
-		err := p.appendInRoom(h, b, done, first)
+		err := p.tryAppend(h, b, done, first)
 		if err == nil {
 			return nil
 		}
-		var none *noRoom
+		var none *noSpaceError
 		if !errors.As(err, &none) {
 			return err
 		}
 		if err := p.s.deps.Store.MakeRoom(p.id, none.size); err != nil {
 			if errors.Is(err, storage.ErrOverloaded) && len(p.feeds) > 0 {
-				p.s.deps.AskPass(p.id, replication.ReasonNoQuorum)
+				p.s.deps.RequestSeal(p.id, replication.ReasonNoQuorum)
 			}
 			return err
 		}
 	}
 }
 
-// noRoom says that the segment's file has to grow first: for the batch, or for the table that goes before it.
-type noRoom struct{ size int }
+// noSpaceError says that the segment's file has to grow first: for the batch, or for the table that goes before it.
+type noSpaceError struct{ size int }
 
-func (*noRoom) Error() string { return rangelog.ErrNoRoom.Error() }
+func (*noSpaceError) Error() string { return rangelog.ErrNoRoom.Error() }
 
-func (p *primary) appendInRoom(h batch.Header, b []byte, done func(wire.Appended, error), first bool) error {
+func (p *primary) tryAppend(h batch.Header, b []byte, done func(wire.Appended, error), first bool) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	now := p.s.deps.Now()
-	if err := p.takes(now, int64(len(b))); err != nil {
+	if err := p.checkAccepting(now, int64(len(b))); err != nil {
 		return err
 	}
 	if p.dedup.table == nil || p.dedup.holding && !first {
-		return p.hold(now, &h, b, done)
+		return p.holdAppend(now, &h, b, done)
 	}
-	if appendIt, err := p.judge(now, &h, done); !appendIt {
+	if appendIt, err := p.checkSequence(now, &h, done); !appendIt {
 		return err
 	}
 	// Before the batch, so that whoever finds this one in the log has the table, too.
-	if err := p.tell(now); err != nil {
+	if err := p.maybeWriteTable(now); err != nil {
 		return err
 	}
-	if err := p.put(now, &h, b, done); err != nil {
+	if err := p.writeBatch(now, &h, b, done); err != nil {
 		return err
 	}
 	p.dedup.table.Note(p.id.Range, &h)
 	p.dedup.sinceTable += int64(len(b))
-	p.meter.count(&h, b)
-	p.grow(int64(len(b))) // tables do not count: that of many producers may be larger than a small segment
+	p.meter.countBatch(&h, b)
+	p.addBytes(int64(len(b))) // tables do not count: that of many producers may be larger than a small segment
 	return nil
 }
 
-// put appends a batch, and leaves in h what it was stamped with. Called with mu held.
-func (p *primary) put(now time.Time, h *batch.Header, b []byte, done func(wire.Appended, error)) error {
+// writeBatch appends a batch, and leaves in h what it was stamped with. Called with mu held.
+func (p *primary) writeBatch(now time.Time, h *batch.Header, b []byte, done func(wire.Appended, error)) error {
 	size := int64(len(b))
 	base, err := p.machine.Take(h.Records)
 	if err != nil {
@@ -185,51 +185,51 @@ func (p *primary) put(now time.Time, h *batch.Header, b []byte, done func(wire.A
 		return err
 	}
 	a := wire.Appended{Base: base, End: h.End(), AppendTime: at}
-	err = p.s.deps.Store.AppendInRoom(p.id, h, b, func(err error) { p.settle(a.End, err) })
+	err = p.s.deps.Store.AppendInRoom(p.id, h, b, func(err error) { p.onLocalSync(a.End, err) })
 	if err != nil {
 		p.machine.GiveBack(base)
-		p.refused(now, err)
+		p.handleStoreError(now, err)
 		if errors.Is(err, rangelog.ErrNoRoom) {
-			return &noRoom{len(b)}
+			return &noSpaceError{len(b)}
 		}
 		return err
 	}
-	p.refusing = time.Time{}
-	if p.behind.IsZero() {
-		p.behind = now
+	p.rejectingSince = time.Time{}
+	if p.stalledSince.IsZero() {
+		p.stalledSince = now
 	}
 	p.waiters = append(p.waiters, waiter{a, size, now, done})
 	p.inflight += size
 	p.s.inflight.Add(size)
 	p.last = at
-	p.ship(shipped{base: base, end: a.End, data: b})
-	p.fresh.add(shipped{base: base, end: a.End, data: b})
+	p.queueForFollowers(shipped{base: base, end: a.End, data: b})
+	p.tailCache.add(shipped{base: base, end: a.End, data: b})
 	return nil
 }
 
-// refused notes what the own disk refused an append with. Called with mu held.
-func (p *primary) refused(now time.Time, err error) {
+// handleStoreError notes what the own disk refused an append with. Called with mu held.
+func (p *primary) handleStoreError(now time.Time, err error) {
 	switch {
 	case errors.Is(err, storage.ErrFenced), errors.Is(err, storage.ErrSealed), errors.Is(err, storage.ErrUnknownSegment), errors.Is(err, storage.ErrStorageFailed):
 		p.machine.Stop(err) // for ever: only a pass fences, and a disk that has failed is never believed again
-	case errors.Is(err, storage.ErrDiskFull) && len(p.feeds) > 0 && now.Sub(p.opened) > fullPatience:
-		p.s.deps.AskPass(p.id, replication.ReasonDrain) // another broker may have room
-	case errors.Is(err, storage.ErrOverloaded) && p.refusing.IsZero():
-		p.refusing = now
+	case errors.Is(err, storage.ErrDiskFull) && len(p.feeds) > 0 && now.Sub(p.opened) > diskFullDelay:
+		p.s.deps.RequestSeal(p.id, replication.ReasonDrain) // another broker may have room
+	case errors.Is(err, storage.ErrOverloaded) && p.rejectingSince.IsZero():
+		p.rejectingSince = now
 	}
 }
 
-// takes says why nothing can be appended now. Called with mu held.
-func (p *primary) takes(now time.Time, size int64) error {
-	if now.Sub(p.mostAt) >= time.Second {
-		p.most, p.mostAt = p.s.deps.SegmentMaxBytes(p.id.Range.Topic), now
+// checkAccepting says why nothing can be appended now. Called with mu held.
+func (p *primary) checkAccepting(now time.Time, size int64) error {
+	if now.Sub(p.maxBytesAt) >= time.Second {
+		p.maxBytes, p.maxBytesAt = p.s.deps.SegmentMaxBytes(p.id.Range.Topic), now
 	}
 	switch {
 	case p.fenced:
 		return fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced)
-	case now.Before(p.drained):
+	case now.Before(p.drainUntil):
 		return fmt.Errorf("segment %s is being closed: %w", p.id, storage.ErrFenced)
-	case p.most > 0 && p.bytes >= 2*p.most:
+	case p.maxBytes > 0 && p.bytes >= 2*p.maxBytes:
 		return fmt.Errorf("segment %s has twice its size, and its metadata has not closed it: %w", p.id, storage.ErrFenced)
 	case p.inflight+p.dedup.heldBytes > 0 && p.inflight+p.dedup.heldBytes+size > p.s.cfg.MaxInflight:
 		return fmt.Errorf("segment %s has %d bytes in flight: %w", p.id, p.inflight+p.dedup.heldBytes, storage.ErrOverloaded)
@@ -239,29 +239,29 @@ func (p *primary) takes(now time.Time, size int64) error {
 	return nil
 }
 
-// grow counts bytes and says once when the segment has its size. Called with mu held.
-func (p *primary) grow(size int64) {
+// addBytes counts bytes and says once when the segment has its size. Called with mu held.
+func (p *primary) addBytes(size int64) {
 	p.bytes += size
-	if p.most > 0 && p.bytes >= p.most && p.bytes-size < p.most {
+	if p.maxBytes > 0 && p.bytes >= p.maxBytes && p.bytes-size < p.maxBytes {
 		tasks.Notify(p.s.full)
 	}
 }
 
-// ship makes a batch ready for the followers. Called with mu held.
-func (p *primary) ship(b shipped) {
+// queueForFollowers makes a batch ready for the followers. Called with mu held.
+func (p *primary) queueForFollowers(b shipped) {
 	if len(p.feeds) == 0 {
 		return
 	}
 	p.recent = append(p.recent, b)
 	for _, f := range p.feeds {
 		f.Appended(b.end, int64(len(b.data)))
-		f.ready()
+		f.enqueueIfPending()
 	}
-	p.trim()
+	p.trimRecent()
 }
 
-// trim drops the batches that no follower on the live path needs. Called with mu held.
-func (p *primary) trim() {
+// trimRecent drops the batches that no follower on the live path needs. Called with mu held.
+func (p *primary) trimRecent() {
 	keep := p.machine.Next()
 	for _, f := range p.feeds {
 		if from, ok := f.Keep(); ok {
@@ -278,37 +278,37 @@ func (p *primary) trim() {
 	}
 }
 
-// settle counts the own barrier of an append.
-func (p *primary) settle(end storage.End, err error) {
+// onLocalSync counts the own barrier of an append.
+func (p *primary) onLocalSync(end storage.End, err error) {
 	p.mu.Lock()
 	if err != nil {
 		p.machine.Gone(p.s.cfg.Self, err)
 		p.machine.Stop(err)
 		if len(p.feeds) == 0 { // nobody else can have it
 			p.mu.Unlock()
-			p.giveUp(fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err))
+			p.failWaiters(fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err))
 			return
 		}
 		p.mu.Unlock()
-		p.askDue()
+		p.maybeRequestSeal()
 		return
 	}
-	p.forgetWritten()
-	p.behind = p.s.deps.Now()
+	p.trimTailCache()
+	p.stalledSince = p.s.deps.Now()
 	if end == storage.EndBefore(p.machine.Next()) {
-		p.behind = time.Time{}
+		p.stalledSince = time.Time{}
 	}
-	p.unlockAndTell(p.confirm(p.s.cfg.Self, end))
+	p.unlockAndNotify(p.confirmEnd(p.s.cfg.Self, end))
 }
 
-// confirm counts a member's end and takes out the waiters below what is committed then. Called with mu held.
-func (p *primary) confirm(member storage.BrokerID, end storage.End) (ready []waiter) {
+// confirmEnd counts a member's end and takes out the waiters below what is committed then. Called with mu held.
+func (p *primary) confirmEnd(member storage.BrokerID, end storage.End) (ready []waiter) {
 	before := p.machine.Committed()
 	committed := p.machine.Confirm(member, end)
 	if committed == before {
 		return nil
 	}
-	p.asked = false
+	p.sealRequested = false
 	n := 0
 	for n < len(p.waiters) && p.waiters[n].a.End <= committed {
 		n++
@@ -332,8 +332,8 @@ func (p *primary) takeWaiters(n int) (taken []waiter) {
 	return taken
 }
 
-// unlockAndTell tells waiters that they have their quorum, then readers that there is more: outside the lock, for what they do is not ours.
-func (p *primary) unlockAndTell(ready []waiter) {
+// unlockAndNotify tells waiters that they have their quorum, then readers that there is more: outside the lock, for what they do is not ours.
+func (p *primary) unlockAndNotify(ready []waiter) {
 	watched := len(p.watchers) > 0
 	p.mu.Unlock()
 	if told := p.s.deps.Committed; told != nil && len(ready) > 0 {
@@ -355,24 +355,24 @@ func (p *primary) unlockAndTell(ready []waiter) {
 	}
 }
 
-// fence ends serving. It reports whether appends wait for the recorded end, and gives the table of producers as it stands.
-func (p *primary) fence() (waiting bool, table *kept) {
+// stopAppends ends serving. It reports whether appends wait for the recorded end, and gives the table of producers as it stands.
+func (p *primary) stopAppends() (waiting bool, table *cachedTable) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.fenced = true
 	if p.dedup.holding {
-		p.dedup.giveUpTable()
+		p.dedup.cancelLoad()
 	}
 	p.machine.Stop(fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced))
-	p.recent, p.fresh = nil, fresh{}
+	p.recent, p.tailCache = nil, tailCache{}
 	for c := range p.watchers {
 		tasks.Notify(c)
 	}
-	return len(p.waiters) > 0, p.keepTable()
+	return len(p.waiters) > 0, p.captureTable()
 }
 
-// resolve gives each waiting append its outcome by the recorded end: below it, it is in, and the outcome is held; else it never will be.
-func (p *primary) resolve(end storage.End, held error) {
+// resolveWaiters gives each waiting append its outcome by the recorded end: below it, it is in, and the outcome is held; else it never will be.
+func (p *primary) resolveWaiters(end storage.End, held error) {
 	p.mu.Lock()
 	all := p.takeWaiters(len(p.waiters))
 	p.mu.Unlock()
@@ -385,8 +385,8 @@ func (p *primary) resolve(end storage.End, held error) {
 	}
 }
 
-// giveUp gives all that wait the same error.
-func (p *primary) giveUp(err error) {
+// failWaiters gives all that wait the same error.
+func (p *primary) failWaiters(err error) {
 	p.mu.Lock()
 	all := p.takeWaiters(len(p.waiters))
 	p.mu.Unlock()
@@ -395,9 +395,9 @@ func (p *primary) giveUp(err error) {
 	}
 }
 
-// keep has the batches that are still kept for followers lie in memory of their own, and returns their bytes: each was part of a message that may be much
+// compactRecent has the batches that are still kept for followers lie in memory of their own, and returns their bytes: each was part of a message that may be much
 // larger.
-func (p *primary) keep() (bytes int64) {
+func (p *primary) compactRecent() (bytes int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for i := range p.recent {
@@ -409,29 +409,29 @@ func (p *primary) keep() (bytes int64) {
 	return bytes
 }
 
-// bound bounds what is kept for each follower.
-func (p *primary) bound(live int64) {
+// limitFollowerBuffers bounds what is kept for each follower.
+func (p *primary) limitFollowerBuffers(live int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, f := range p.feeds {
 		f.Bound(live)
 	}
-	p.trim()
+	p.trimRecent()
 }
 
-// look is called now and then: a disk that has failed, and an append that waits longer than the deadline, make the primary ask for a pass.
-func (p *primary) look(now time.Time, failed error) {
+// checkTimeouts is called now and then: a disk that has failed, and an append that waits longer than the deadline, make the primary ask for a pass.
+func (p *primary) checkTimeouts(now time.Time, failed error) {
 	p.mu.Lock()
-	p.forgetWritten()
+	p.trimTailCache()
 	if failed != nil {
 		p.machine.Stop(failed)
 	}
-	long, why := p.dedup.overdue(now, p.s.cfg.ProduceDeadline)
+	long, why := p.dedup.takeExpired(now, p.s.cfg.ProduceDeadline)
 	var old []waiter
 	if len(p.waiters) > 0 {
 		switch age := now.Sub(p.waiters[0].since); {
-		case age > waiterLife:
-			n := slices.IndexFunc(p.waiters, func(w waiter) bool { return now.Sub(w.since) <= waiterLife })
+		case age > maxWaiterAge:
+			n := slices.IndexFunc(p.waiters, func(w waiter) bool { return now.Sub(w.since) <= maxWaiterAge })
 			if n < 0 {
 				n = len(p.waiters)
 			}
@@ -447,37 +447,37 @@ func (p *primary) look(now time.Time, failed error) {
 	for _, w := range old {
 		w.done(wire.Appended{}, fmt.Errorf("no quorum: %w", storage.ErrOutcomeUnknown))
 	}
-	p.askDue()
+	p.maybeRequestSeal()
 }
 
-// askAgain is how often an urgent pass is asked for while nothing comes of it.
-const askAgain = time.Second
+// sealRequestInterval is how often an urgent pass is asked for while nothing comes of it.
+const sealRequestInterval = time.Second
 
-// urgent says why another broker should become the range's primary, or nothing. One whose disk hangs may have its quorum from the others; it is passed by all the same,
+// findFailoverReason says why another broker should become the range's primary, or nothing. One whose disk hangs may have its quorum from the others; it is passed by all the same,
 // before what waits for the disk has filled its memory. Called with mu held.
-func (p *primary) urgent(now time.Time) replication.Reason {
+func (p *primary) findFailoverReason(now time.Time) replication.Reason {
 	why, urgent, _ := p.machine.Due()
 	late := func(since time.Time) bool { return !since.IsZero() && now.Sub(since) > p.s.cfg.ProduceDeadline }
 	switch {
 	case urgent:
 		return why
-	case len(p.feeds) > 0 && (late(p.behind) || late(p.refusing)):
+	case len(p.feeds) > 0 && (late(p.stalledSince) || late(p.rejectingSince)):
 		return replication.ReasonNoQuorum
 	}
 	return ""
 }
 
-// askDue asks for a pass if one is due: at once if nothing more can be committed without it.
-func (p *primary) askDue() {
+// maybeRequestSeal asks for a pass if one is due: at once if nothing more can be committed without it.
+func (p *primary) maybeRequestSeal() {
 	p.mu.Lock()
 	now := p.s.deps.Now()
-	why := p.urgent(now)
-	ask := why != "" && !p.fenced && (!p.asked || now.Sub(p.askedAt) > askAgain)
+	why := p.findFailoverReason(now)
+	ask := why != "" && !p.fenced && (!p.sealRequested || now.Sub(p.sealRequestedAt) > sealRequestInterval)
 	if ask {
-		p.asked, p.askedAt = true, now
+		p.sealRequested, p.sealRequestedAt = true, now
 	}
 	p.mu.Unlock()
 	if ask {
-		p.s.deps.AskPass(p.id, why)
+		p.s.deps.RequestSeal(p.id, why)
 	}
 }

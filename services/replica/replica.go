@@ -29,8 +29,8 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// drainLapse is how long a drain holds if no fence follows.
-const drainLapse = 2 * time.Second
+// drainExpiry is how long a drain holds if no fence follows.
+const drainExpiry = 2 * time.Second
 
 // Config of a Service.
 type Config struct {
@@ -76,7 +76,7 @@ func (c *Config) setDefaults() {
 		c.ProduceDeadline = 5 * time.Second
 	}
 	if c.ProducerExpiry == 0 {
-		c.ProducerExpiry = rememberFor
+		c.ProducerExpiry = minDedupWindow
 	}
 	if c.DrainGrace == 0 {
 		c.DrainGrace = time.Second
@@ -91,10 +91,10 @@ type Deps struct {
 	Peers *rpc.Peers
 	// StillOpen asks the topic's metadata, by a linearizable read, whether the record says that a segment is open. Nil: it is (tests).
 	StillOpen func(ctx context.Context, topic string, id storage.SegmentID) (bool, error)
-	// AskPass asks the coordinator of a segment for a pass. It must not block. Nil: nobody is asked.
-	AskPass func(id storage.SegmentID, why replication.Reason)
-	// StartAgain has the broker end and recover its folder anew. It must not block. Nil: nobody can ask for it.
-	StartAgain func()
+	// RequestSeal asks the coordinator of a segment for a pass. It must not block. Nil: nobody is asked.
+	RequestSeal func(id storage.SegmentID, why replication.Reason)
+	// Restart has the broker end and recover its folder anew. It must not block. Nil: nobody can ask for it.
+	Restart func()
 	// SegmentMaxBytes is when a segment of a topic asks to be closed; at twice that it takes no more. Asked about once a second per segment, without
 	// waiting for anything. Nil or 0: never.
 	SegmentMaxBytes func(storage.TopicUID) int64
@@ -110,24 +110,24 @@ type Deps struct {
 
 // Service is one broker's replicas.
 type Service struct {
-	cfg      Config
-	deps     Deps
-	full     chan struct{}
-	work     *tasks.Group
-	history  *producerHistory
-	closing  chan struct{} // closed when Run ends
-	inflight atomic.Int64  // over all segments
-	live     int64         // bytes that are kept for each follower of each segment, at most; of Run
+	cfg                 Config
+	deps                Deps
+	full                chan struct{}
+	work                *tasks.Group
+	history             *producerHistory
+	closing             chan struct{} // closed when Run ends
+	inflight            atomic.Int64  // over all segments
+	followerBufferBytes int64         // bytes that are kept for each follower of each segment, at most; of Run
 
-	mu        sync.RWMutex
-	primaries map[storage.SegmentID]*primary
-	fenced    map[storage.SegmentID]*primary // with appends that wait for the recorded end
-	shippers  map[storage.BrokerID]*shipper
-	opening   map[storage.SegmentID]bool // being created, with this broker as their primary
-	rejoining map[storage.SegmentID]bool
-	expected  map[storage.SegmentID]map[chan<- struct{}]struct{} // who waits for a segment to be opened here
-	busy      map[storage.RangeID]bool                           // see Traffic
-	before    map[storage.RangeID]Traffic                        // of segments that are not served any more
+	mu          sync.RWMutex
+	primaries   map[storage.SegmentID]*primary
+	fenced      map[storage.SegmentID]*primary // with appends that wait for the recorded end
+	shippers    map[storage.BrokerID]*shipper
+	opening     map[storage.SegmentID]bool // being created, with this broker as their primary
+	rejoining   map[storage.SegmentID]bool
+	expected    map[storage.SegmentID]map[chan<- struct{}]struct{} // who waits for a segment to be opened here
+	busy        map[storage.RangeID]bool                           // see Traffic
+	pastTraffic map[storage.RangeID]Traffic                        // of segments that are not served any more
 }
 
 // New returns the service. It does no I/O.
@@ -136,11 +136,11 @@ func New(cfg Config, deps Deps) *Service {
 	if deps.Now == nil {
 		deps.Now = time.Now
 	}
-	if deps.StartAgain == nil {
-		deps.StartAgain = func() {}
+	if deps.Restart == nil {
+		deps.Restart = func() {}
 	}
-	if deps.AskPass == nil {
-		deps.AskPass = func(storage.SegmentID, replication.Reason) {}
+	if deps.RequestSeal == nil {
+		deps.RequestSeal = func(storage.SegmentID, replication.Reason) {}
 	}
 	if deps.SegmentMaxBytes == nil {
 		deps.SegmentMaxBytes = func(storage.TopicUID) int64 { return 0 }
@@ -148,37 +148,37 @@ func New(cfg Config, deps Deps) *Service {
 	s := &Service{
 		cfg: cfg, deps: deps, full: make(chan struct{}, 1), work: tasks.NewGroup(), closing: make(chan struct{}),
 		primaries: map[storage.SegmentID]*primary{}, fenced: map[storage.SegmentID]*primary{}, shippers: map[storage.BrokerID]*shipper{},
-		rejoining: map[storage.SegmentID]bool{}, expected: map[storage.SegmentID]map[chan<- struct{}]struct{}{}, live: cfg.MaxLag,
-		before: map[storage.RangeID]Traffic{}, opening: map[storage.SegmentID]bool{},
+		rejoining: map[storage.SegmentID]bool{}, expected: map[storage.SegmentID]map[chan<- struct{}]struct{}{}, followerBufferBytes: cfg.MaxLag,
+		pastTraffic: map[storage.RangeID]Traffic{}, opening: map[storage.SegmentID]bool{},
 	}
-	s.history = &producerHistory{cfg: &s.cfg, deps: &s.deps, tables: map[storage.RangeID]*kept{}}
+	s.history = &producerHistory{cfg: &s.cfg, deps: &s.deps, tables: map[storage.RangeID]*cachedTable{}}
 	return s
 }
 
-// lookEvery is how often a service looks for appends that nobody commits.
-const lookEvery = 250 * time.Millisecond
+// maintenanceInterval is how often a service looks for appends that nobody commits.
+const maintenanceInterval = 250 * time.Millisecond
 
 // Run owns the service's goroutines. It returns when ctx has ended and they have left; appends that wait then are of unknown outcome.
 func (s *Service) Run(ctx context.Context) error {
-	tick := time.NewTicker(lookEvery)
+	tick := time.NewTicker(maintenanceInterval)
 	defer tick.Stop()
 	for ctx.Err() == nil {
 		select {
 		case <-ctx.Done():
 		case <-tick.C:
-			s.look()
+			s.runMaintenance()
 		}
 	}
 	close(s.closing)
 	s.work.Stop()
-	for _, p := range s.all() {
-		p.giveUp(fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, storage.ErrClosed))
+	for _, p := range s.listPrimaries() {
+		p.failWaiters(fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, storage.ErrClosed))
 	}
 	return nil
 }
 
-// all are the primaries that serve or have appends waiting.
-func (s *Service) all() []*primary {
+// listPrimaries are the primaries that serve or have appends waiting.
+func (s *Service) listPrimaries() []*primary {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	out := make([]*primary, 0, len(s.primaries)+len(s.fenced))
@@ -191,28 +191,28 @@ func (s *Service) all() []*primary {
 	return out
 }
 
-// look asks for passes where appends wait too long for a quorum or the disk is of no use, gives up those that nobody can still be waiting for, and bounds what
+// runMaintenance asks for passes where appends wait too long for a quorum or the disk is of no use, gives up those that nobody can still be waiting for, and bounds what
 // is kept for followers.
-func (s *Service) look() {
+func (s *Service) runMaintenance() {
 	now, failed := s.deps.Now(), s.deps.Store.Failed()
-	s.history.forgetTables(now)
-	all, kept, keeping := s.all(), int64(0), int64(0)
+	s.history.evictTables(now)
+	all, kept, keeping := s.listPrimaries(), int64(0), int64(0)
 	for _, p := range all {
-		p.look(now, failed)
-		if n := p.keep(); n > 0 {
+		p.checkTimeouts(now, failed)
+		if n := p.compactRecent(); n > 0 {
 			kept, keeping = kept+n, keeping+1
 		}
 	}
 	switch {
 	case kept > s.cfg.MaxKept:
-		s.live = min(s.cfg.MaxLag, s.cfg.MaxKept/keeping)
-	case s.live < s.cfg.MaxLag && kept < s.cfg.MaxKept/2:
-		s.live = s.cfg.MaxLag
+		s.followerBufferBytes = min(s.cfg.MaxLag, s.cfg.MaxKept/keeping)
+	case s.followerBufferBytes < s.cfg.MaxLag && kept < s.cfg.MaxKept/2:
+		s.followerBufferBytes = s.cfg.MaxLag
 	default:
 		return
 	}
 	for _, p := range all {
-		p.bound(s.live)
+		p.limitFollowerBuffers(s.followerBufferBytes)
 	}
 }
 
@@ -221,8 +221,8 @@ func (s *Service) Rejoin(ctx context.Context, id storage.SegmentID) error {
 	return s.deps.Store.Rejoin(ctx, id)
 }
 
-// rejoinSoon has a follower's replica of an earlier boot verified, so that it takes appends again.
-func (s *Service) rejoinSoon(id storage.SegmentID) {
+// startRejoin has a follower's replica of an earlier boot verified, so that it takes appends again.
+func (s *Service) startRejoin(id storage.SegmentID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.rejoining[id] {
@@ -246,7 +246,7 @@ func (s *Service) Open(ctx context.Context, o wire.Open) error {
 	if err != nil {
 		return fmt.Errorf("open replica: %w", err)
 	}
-	if s.primary(h.ID) != nil {
+	if s.findPrimary(h.ID) != nil {
 		return nil
 	}
 	isPrimary := len(o.Set) > 0 && o.Set[0] == s.cfg.Self
@@ -256,7 +256,7 @@ func (s *Service) Open(ctx context.Context, o wire.Open) error {
 			return fmt.Errorf("open replica %s: %w", h.ID, err)
 		}
 	}
-	if err := s.mayCreate(ctx, &h); err != nil {
+	if err := s.checkStillOpen(ctx, &h); err != nil {
 		return fmt.Errorf("open replica %s: %w", h.ID, err)
 	}
 	if isPrimary {
@@ -291,7 +291,7 @@ func (s *Service) Open(ctx context.Context, o wire.Open) error {
 		p.meter.wanted = s.busy[h.ID.Range]
 		s.primaries[h.ID] = p
 		delete(s.opening, h.ID)
-		s.opened(h.ID)
+		s.notifyOpened(h.ID)
 	}
 	return nil
 }
@@ -319,9 +319,9 @@ func (s *Service) isOpening(id storage.SegmentID) bool {
 	return s.opening[id]
 }
 
-// mayCreate refuses to make a replica of a segment that the record does not call open (any more). A segment that was closed and dropped has no
+// checkStillOpen refuses to make a replica of a segment that the record does not call open (any more). A segment that was closed and dropped has no
 // fence left here; an order to open it that comes late must not bring it back to life.
-func (s *Service) mayCreate(ctx context.Context, h *segment.Header) error {
+func (s *Service) checkStillOpen(ctx context.Context, h *segment.Header) error {
 	if _, err := s.deps.Store.Info(h.ID); err == nil || s.deps.StillOpen == nil {
 		return nil
 	}
@@ -332,14 +332,14 @@ func (s *Service) mayCreate(ctx context.Context, h *segment.Header) error {
 	return err
 }
 
-func (s *Service) primary(id storage.SegmentID) *primary {
+func (s *Service) findPrimary(id storage.SegmentID) *primary {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return s.primaries[id]
 }
 
-func (s *Service) serving(id storage.SegmentID) (*primary, error) {
-	if p := s.primary(id); p != nil {
+func (s *Service) requirePrimary(id storage.SegmentID) (*primary, error) {
+	if p := s.findPrimary(id); p != nil {
 		return p, nil
 	}
 	return nil, fmt.Errorf("segment %s is not served here: %w", id, storage.ErrStaleRoute)
@@ -348,7 +348,7 @@ func (s *Service) serving(id storage.SegmentID) (*primary, error) {
 // Committed returns the committed end of a segment that is served here. Errors: storage.ErrUnknownSegment if this broker has no replica of it
 // (recorded, but not opened here yet), else storage.ErrStaleRoute.
 func (s *Service) Committed(id storage.SegmentID) (storage.End, error) {
-	p, err := s.serving(id)
+	p, err := s.requirePrimary(id)
 	if err != nil {
 		if _, known := s.deps.Store.Info(id); errors.Is(known, storage.ErrUnknownSegment) {
 			return 0, known
@@ -356,7 +356,7 @@ func (s *Service) Committed(id storage.SegmentID) (storage.End, error) {
 		if s.isOpening(id) {
 			return 0, fmt.Errorf("segment %s is being opened: %w", id, storage.ErrUnknownSegment)
 		}
-		if p = s.primary(id); p == nil { // it may have been opened between the two looks
+		if p = s.findPrimary(id); p == nil { // it may have been opened between the two looks
 			return 0, err
 		}
 	}
@@ -410,8 +410,8 @@ func (s *Service) Lags() map[storage.BrokerID]int64 {
 // OffsetAt returns the first offset appended at or after a time: see rangelog.Store.OffsetAt.
 func (s *Service) OffsetAt(id storage.SegmentID, at storage.Time) (storage.Offset, error) {
 	o, err := s.deps.Store.OffsetAt(id, at)
-	if s.primary(id) != nil {
-		err = s.unread(id, err)
+	if s.findPrimary(id) != nil {
+		err = s.handleReadError(id, err)
 	}
 	return o, err
 }
@@ -421,6 +421,6 @@ func (s *Service) ClearFailed(context.Context) error {
 	if s.deps.Store.Failed() == nil {
 		return fmt.Errorf("the storage of broker %s has not failed: %w", s.cfg.Self, storage.ErrConflict)
 	}
-	s.deps.StartAgain()
+	s.deps.Restart()
 	return nil
 }

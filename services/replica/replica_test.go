@@ -123,7 +123,7 @@ func TestFullAndDrainedSegments(t *testing.T) {
 	if _, err := put(t, s, 10); !errors.Is(err, storage.ErrFenced) {
 		t.Errorf("drained: %v", err)
 	}
-	clock = clock.Add(drainLapse)
+	clock = clock.Add(drainExpiry)
 	for n := 0; ; n++ {
 		if _, err := put(t, s, 1000); errors.Is(err, storage.ErrFenced) && n >= 7 {
 			break

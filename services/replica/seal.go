@@ -15,35 +15,35 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// answerIn bounds the answer to a question of a pass, which waits about a second for it.
-const answerIn = 700 * time.Millisecond
+// probeTimeout bounds the answer to a question of a pass, which waits about a second for it.
+const probeTimeout = 700 * time.Millisecond
 
 // Ask answers the first question of a pass: does this broker serve the segment, and is its quorum up? The quorum is asked: where nobody writes, a primary knows
 // nothing of followers that are gone.
 func (s *Service) Ask(ctx context.Context, id storage.SegmentID) (serving bool, err error) {
-	p := s.primary(id)
+	p := s.findPrimary(id)
 	if p == nil || s.deps.Store.Failed() != nil {
 		return false, nil
 	}
 	p.mu.Lock()
-	why := p.urgent(s.deps.Now())
+	why := p.findFailoverReason(s.deps.Now())
 	p.mu.Unlock()
 	if why != "" {
 		return false, nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, answerIn)
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	return s.Contact(ctx, id) == nil, nil
 }
 
 // Drain stops accepting appends to the segment and waits, at most the grace, until what is in flight has settled.
 func (s *Service) Drain(ctx context.Context, id storage.SegmentID) error {
-	p := s.primary(id)
+	p := s.findPrimary(id)
 	if p == nil {
 		return nil
 	}
 	p.mu.Lock()
-	p.drained = s.deps.Now().Add(drainLapse)
+	p.drainUntil = s.deps.Now().Add(drainExpiry)
 	var idle chan struct{}
 	if p.inflight > 0 {
 		if p.idle == nil {
@@ -82,7 +82,7 @@ func (s *Service) Fenced(id storage.SegmentID) bool {
 
 func (s *Service) stopServing(id storage.SegmentID) {
 	if p := s.fencePrimary(id); p != nil {
-		s.keepTraffic(p)
+		s.saveTraffic(p)
 	}
 }
 
@@ -94,7 +94,7 @@ func (s *Service) fencePrimary(id storage.SegmentID) *primary {
 		return nil
 	}
 	delete(s.primaries, id)
-	waiting, table := p.fence()
+	waiting, table := p.stopAppends()
 	if waiting { // for the recorded end
 		s.fenced[id] = p
 	}
@@ -104,27 +104,27 @@ func (s *Service) fencePrimary(id storage.SegmentID) *primary {
 	return p
 }
 
-// Doubt gives every append that waits and lies below the recorded end of a segment an unknown outcome: it is in, but fewer copies than a quorum held that end when
+// ResolveAsUnknown gives every append that waits and lies below the recorded end of a segment an unknown outcome: it is in, but fewer copies than a quorum held that end when
 // it was recorded. Those beyond it are refused.
-func (s *Service) Doubt(id storage.SegmentID, end storage.End) {
-	s.resolve(id, end, fmt.Errorf("segment %s was closed by fewer replicas than a quorum: %w", id, storage.ErrOutcomeUnknown))
+func (s *Service) ResolveAsUnknown(id storage.SegmentID, end storage.End) {
+	s.resolveWaiters(id, end, fmt.Errorf("segment %s was closed by fewer replicas than a quorum: %w", id, storage.ErrOutcomeUnknown))
 }
 
-// resolve gives every append that waits its outcome by the recorded end: below it, that is held, or success if it is nil.
-func (s *Service) resolve(id storage.SegmentID, end storage.End, held error) {
+// resolveWaiters gives every append that waits its outcome by the recorded end: below it, that is held, or success if it is nil.
+func (s *Service) resolveWaiters(id storage.SegmentID, end storage.End, held error) {
 	s.stopServing(id)
 	s.mu.Lock()
 	p := s.fenced[id]
 	delete(s.fenced, id)
 	s.mu.Unlock()
 	if p != nil {
-		p.resolve(end, held)
+		p.resolveWaiters(end, held)
 	}
 }
 
 // Seal completes a replica at the recorded end and digest.
 func (s *Service) Seal(ctx context.Context, id storage.SegmentID, end storage.End, digest storage.Digest) error {
-	s.resolve(id, end, nil)
+	s.resolveWaiters(id, end, nil)
 	return s.deps.Store.Seal(ctx, id, end, digest)
 }
 
@@ -136,7 +136,7 @@ func (s *Service) Drop(ctx context.Context, id storage.SegmentID) error {
 	delete(s.fenced, id)
 	s.mu.Unlock()
 	if p != nil {
-		p.giveUp(fmt.Errorf("the segment was dropped: %w", storage.ErrOutcomeUnknown))
+		p.failWaiters(fmt.Errorf("the segment was dropped: %w", storage.ErrOutcomeUnknown))
 	}
 	return s.deps.Store.Drop(ctx, id)
 }

@@ -23,7 +23,7 @@ const maxPage = 4 << 20
 type Server struct {
 	s               *Service
 	seeObject       SeeObject
-	ships, forwards wire.Turns
+	ships, forwards wire.Sequencer
 }
 
 // SeeObject reports whether the object of a segment is seen from here: see tier.Service.
@@ -39,7 +39,7 @@ func (v *Server) Ship(ctx context.Context, req *intrav1.ShipRequest) (*intrav1.S
 	leave := v.ships.Enter(ctx, storage.BrokerID(req.GetFrom()), storage.Boot(req.GetBoot()), req.GetNumber())
 	for i, a := range req.GetAppends() {
 		out.Answers[i] = &intrav1.SegmentAnswer{}
-		v.s.follow(a, out.Answers[i], &durable)
+		v.s.appendAsFollower(a, out.Answers[i], &durable)
 	}
 	leave()
 	durable.Wait()     // a barrier returns or the storage has failed: both end it
@@ -47,15 +47,15 @@ func (v *Server) Ship(ctx context.Context, req *intrav1.ShipRequest) (*intrav1.S
 	return out, nil
 }
 
-// follow appends what the primary of a segment sends, and fills in the answer once everything it names is durable.
-func (s *Service) follow(a *intrav1.SegmentAppend, answer *intrav1.SegmentAnswer, durable *sync.WaitGroup) {
+// appendAsFollower appends what the primary of a segment sends, and fills in the answer once everything it names is durable.
+func (s *Service) appendAsFollower(a *intrav1.SegmentAppend, answer *intrav1.SegmentAnswer, durable *sync.WaitGroup) {
 	id, err := rpc.ParseSegmentKey(a.GetSegment())
 	if err != nil {
 		wire.Refuse(answer, err, 0)
 		return
 	}
 	if len(a.GetBatches()) == 0 {
-		s.answerContact(id, answer)
+		s.handleContact(id, answer)
 		return
 	}
 	var mu sync.Mutex // the callbacks of one segment come one after another, but not on this goroutine
@@ -78,7 +78,7 @@ func (s *Service) follow(a *intrav1.SegmentAppend, answer *intrav1.SegmentAnswer
 		}
 		if err != nil {
 			mu.Lock()
-			wire.Refuse(answer, err, s.ownEnd(id, err))
+			wire.Refuse(answer, err, s.endForRejection(id, err))
 			mu.Unlock()
 			return
 		}
@@ -91,8 +91,8 @@ func (s *Service) follow(a *intrav1.SegmentAppend, answer *intrav1.SegmentAnswer
 	}
 }
 
-// answerContact says whether the replica would take an append now.
-func (s *Service) answerContact(id storage.SegmentID, answer *intrav1.SegmentAnswer) {
+// handleContact says whether the replica would take an append now.
+func (s *Service) handleContact(id storage.SegmentID, answer *intrav1.SegmentAnswer) {
 	err := s.deps.Store.Failed()
 	if err == nil {
 		info, ierr := s.deps.Store.Info(id)
@@ -111,10 +111,10 @@ func (s *Service) answerContact(id storage.SegmentID, answer *intrav1.SegmentAns
 	}
 }
 
-// ownEnd is the end that a refusal may tell: of a replica that is behind, never of one that is closed.
-func (s *Service) ownEnd(id storage.SegmentID, err error) storage.End {
+// endForRejection is the end that a refusal may tell: of a replica that is behind, never of one that is closed.
+func (s *Service) endForRejection(id storage.SegmentID, err error) storage.End {
 	if errors.Is(err, storage.ErrStaleBoot) {
-		s.rejoinSoon(id)
+		s.startRejoin(id)
 	}
 	info, ierr := s.deps.Store.Info(id)
 	if ierr != nil || info.State != "open" {
@@ -127,7 +127,7 @@ func (s *Service) ownEnd(id storage.SegmentID, err error) storage.End {
 func (v *Server) Forward(ctx context.Context, req *intrav1.ForwardRequest) (*intrav1.ForwardResponse, error) {
 	if at, ok := ctx.Deadline(); ok { // what is written must reach the caller, though another batch has no outcome
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithDeadline(ctx, at.Add(-wire.TurnWait))
+		ctx, cancel = context.WithDeadline(ctx, at.Add(-wire.ReorderWait))
 		defer cancel()
 	}
 	n := len(req.GetBatches())
@@ -179,8 +179,8 @@ func (v *Server) OpenReplica(ctx context.Context, req *intrav1.OpenReplicaReques
 	return &intrav1.OpenReplicaResponse{}, nil
 }
 
-// of answers a request about a segment.
-func of[R any](req interface{ GetSegment() *intrav1.SegmentKey }, answer func(id storage.SegmentID) (*R, error)) (*R, error) {
+// withSegmentID answers a request about a segment.
+func withSegmentID[R any](req interface{ GetSegment() *intrav1.SegmentKey }, answer func(id storage.SegmentID) (*R, error)) (*R, error) {
 	id, err := rpc.ParseSegmentKey(req.GetSegment())
 	if err != nil {
 		return nil, err
@@ -194,7 +194,7 @@ func of[R any](req interface{ GetSegment() *intrav1.SegmentKey }, answer func(id
 
 // Ask answers the first question of a pass.
 func (v *Server) Ask(ctx context.Context, req *intrav1.AskRequest) (*intrav1.AskResponse, error) {
-	return of(req, func(id storage.SegmentID) (*intrav1.AskResponse, error) {
+	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.AskResponse, error) {
 		serving, err := v.s.Ask(ctx, id)
 		return &intrav1.AskResponse{Serving: serving, Boot: uint64(v.s.cfg.Boot)}, err
 	})
@@ -202,14 +202,14 @@ func (v *Server) Ask(ctx context.Context, req *intrav1.AskRequest) (*intrav1.Ask
 
 // Drain stops accepting. See Service.Drain.
 func (v *Server) Drain(ctx context.Context, req *intrav1.DrainRequest) (*intrav1.DrainResponse, error) {
-	return of(req, func(id storage.SegmentID) (*intrav1.DrainResponse, error) {
+	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.DrainResponse, error) {
 		return &intrav1.DrainResponse{}, v.s.Drain(ctx, id)
 	})
 }
 
 // Fence fences, and votes.
 func (v *Server) Fence(ctx context.Context, req *intrav1.FenceRequest) (*intrav1.FenceResponse, error) {
-	return of(req, func(id storage.SegmentID) (*intrav1.FenceResponse, error) {
+	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.FenceResponse, error) {
 		vote, err := v.s.Fence(ctx, id, req.GetHeader())
 		return &intrav1.FenceResponse{End: uint64(vote.End), Bytes: vote.Pos, Digest: uint64(vote.Digest), LastAppend: int64(vote.LastAppend)}, err
 	})
@@ -217,7 +217,7 @@ func (v *Server) Fence(ctx context.Context, req *intrav1.FenceRequest) (*intrav1
 
 // Extend brings a fenced replica to an end.
 func (v *Server) Extend(ctx context.Context, req *intrav1.ExtendRequest) (*intrav1.ExtendResponse, error) {
-	return of(req, func(id storage.SegmentID) (*intrav1.ExtendResponse, error) {
+	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.ExtendResponse, error) {
 		end, digest, err := v.s.Extend(ctx, id, storage.BrokerID(req.GetHolder()), storage.End(req.GetEnd()))
 		return &intrav1.ExtendResponse{End: uint64(end), Digest: uint64(digest)}, err
 	})
@@ -225,14 +225,14 @@ func (v *Server) Extend(ctx context.Context, req *intrav1.ExtendRequest) (*intra
 
 // Seal completes a replica as recorded.
 func (v *Server) Seal(ctx context.Context, req *intrav1.SealRequest) (*intrav1.SealResponse, error) {
-	return of(req, func(id storage.SegmentID) (*intrav1.SealResponse, error) {
+	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.SealResponse, error) {
 		return &intrav1.SealResponse{}, v.s.Seal(ctx, id, storage.End(req.GetEnd()), storage.Digest(req.GetDigest()))
 	})
 }
 
 // Drop removes a replica that a recorded fact condemns.
 func (v *Server) Drop(ctx context.Context, req *intrav1.DropRequest) (*intrav1.DropResponse, error) {
-	return of(req, func(id storage.SegmentID) (*intrav1.DropResponse, error) {
+	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.DropResponse, error) {
 		return &intrav1.DropResponse{}, v.s.Drop(ctx, id)
 	})
 }
@@ -303,7 +303,7 @@ func (v *Server) Tail(ctx context.Context, req *intrav1.TailRequest) (*intrav1.T
 
 // OffsetAt finds a time in this broker's copy.
 func (v *Server) OffsetAt(_ context.Context, req *intrav1.OffsetAtRequest) (*intrav1.OffsetAtResponse, error) {
-	return of(req, func(id storage.SegmentID) (*intrav1.OffsetAtResponse, error) {
+	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.OffsetAtResponse, error) {
 		at, err := v.s.OffsetAt(id, storage.Time(req.GetTime()))
 		return &intrav1.OffsetAtResponse{Offset: uint64(at)}, err
 	})
@@ -311,7 +311,7 @@ func (v *Server) OffsetAt(_ context.Context, req *intrav1.OffsetAtRequest) (*int
 
 // Copy says what this broker holds of a segment.
 func (v *Server) Copy(_ context.Context, req *intrav1.CopyRequest) (*intrav1.CopyResponse, error) {
-	return of(req, func(id storage.SegmentID) (*intrav1.CopyResponse, error) {
+	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.CopyResponse, error) {
 		info, err := v.s.deps.Store.Info(id)
 		if errors.Is(err, storage.ErrUnknownSegment) {
 			return &intrav1.CopyResponse{Boot: uint64(v.s.cfg.Boot)}, nil
@@ -322,7 +322,7 @@ func (v *Server) Copy(_ context.Context, req *intrav1.CopyRequest) (*intrav1.Cop
 
 // ReadRaw returns bytes of a sealed copy.
 func (v *Server) ReadRaw(_ context.Context, req *intrav1.ReadRawRequest) (*intrav1.ReadRawResponse, error) {
-	return of(req, func(id storage.SegmentID) (*intrav1.ReadRawResponse, error) {
+	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.ReadRawResponse, error) {
 		data, total, err := v.s.deps.Store.ReadRaw(id, req.GetPosition(), int(min(req.GetMaxBytes(), storage.MaxBatchBytes)))
 		return &intrav1.ReadRawResponse{Data: data, Total: total}, err
 	})
@@ -330,7 +330,7 @@ func (v *Server) ReadRaw(_ context.Context, req *intrav1.ReadRawRequest) (*intra
 
 // Prefix reads this broker's copy as far as it verifies.
 func (v *Server) Prefix(ctx context.Context, req *intrav1.PrefixRequest) (*intrav1.PrefixResponse, error) {
-	return of(req, func(id storage.SegmentID) (*intrav1.PrefixResponse, error) {
+	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.PrefixResponse, error) {
 		p, err := v.s.Prefix(ctx, id, storage.End(req.GetLimit()))
 		return &intrav1.PrefixResponse{Found: p.Found, End: uint64(p.End), Bytes: uint64(p.Bytes), Digest: uint64(p.Digest), Fault: p.Fault}, err
 	})
@@ -338,7 +338,7 @@ func (v *Server) Prefix(ctx context.Context, req *intrav1.PrefixRequest) (*intra
 
 // SeeObject answers whether this broker sees an object.
 func (v *Server) SeeObject(ctx context.Context, req *intrav1.SeeObjectRequest) (*intrav1.SeeObjectResponse, error) {
-	return of(req, func(id storage.SegmentID) (*intrav1.SeeObjectResponse, error) {
+	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.SeeObjectResponse, error) {
 		seen, err := v.seeObject(ctx, id, req.GetAttempt(), req.GetReplace())
 		return &intrav1.SeeObjectResponse{Seen: seen}, err
 	})

@@ -16,9 +16,9 @@ import (
 )
 
 const (
-	shipBytes    = 4 << 20 // of one call, unless a single batch is larger
-	shipFlight   = 2       // calls to one follower that are under way at once
-	shipPatience = 3 * time.Second
+	shipBytes        = 4 << 20 // of one call, unless a single batch is larger
+	maxShipsInFlight = 2       // calls to one follower that are under way at once
+	shipTimeout      = 3 * time.Second
 	// A follower that could not be reached, or was busy, is tried again after a pause that doubles from the first to the longest.
 	firstPause   = 20 * time.Millisecond
 	longestPause = time.Second
@@ -30,8 +30,8 @@ type feed struct {
 	to *shipper
 	*replication.Follower
 
-	queued   bool // in the shipper's line; guarded by the shipper's mu
-	catching bool // a catch-up runs; guarded by the primary's mu
+	queued     bool // in the shipper's line; guarded by the shipper's mu
+	catchingUp bool // a catch-up runs; guarded by the primary's mu
 }
 
 // shipper sends what the segments served here have for one other broker: natural batching, in order, a few calls at a time.
@@ -42,12 +42,12 @@ type shipper struct {
 	collect sync.Mutex // held while one call is put together, so that calls are numbered in the order of what they hold. No I/O under it
 	number  uint64
 
-	mu      sync.Mutex
-	line    []*feed // with something to ship
-	paused  []*feed
-	flights int
-	pause   time.Duration // next pause; 0: none is due
-	resting bool
+	mu         sync.Mutex
+	queue      []*feed // with something to ship
+	paused     []*feed
+	inFlight   int
+	pause      time.Duration // next pause; 0: none is due
+	backingOff bool
 }
 
 func (s *Service) shipperTo(b storage.BrokerID) *shipper {
@@ -61,9 +61,9 @@ func (s *Service) shipperTo(b storage.BrokerID) *shipper {
 	return sh
 }
 
-// ready puts the feed in line if there is something to ship. Called with the primary's mu held.
-func (f *feed) ready() {
-	if f.p.fenced || f.catching {
+// enqueueIfPending puts the feed in line if there is something to ship. Called with the primary's mu held.
+func (f *feed) enqueueIfPending() {
+	if f.p.fenced || f.catchingUp {
 		return
 	}
 	if _, _, ok := f.Send(); !ok {
@@ -76,9 +76,9 @@ func (f *feed) ready() {
 		return
 	}
 	f.queued = true
-	sh.line = append(sh.line, f)
-	if sh.flights < shipFlight && sh.s.work.Start(sh.fly) {
-		sh.flights++
+	sh.queue = append(sh.queue, f)
+	if sh.inFlight < maxShipsInFlight && sh.s.work.Start(sh.sendLoop) {
+		sh.inFlight++
 	}
 }
 
@@ -89,42 +89,42 @@ type part struct {
 	req  *intrav1.SegmentAppend
 }
 
-// fly sends what waits until nothing does.
-func (sh *shipper) fly(ctx context.Context) {
+// sendLoop sends what waits until nothing does.
+func (sh *shipper) sendLoop(ctx context.Context) {
 	for {
-		parts, number := sh.load()
+		parts, number := sh.collectRequest()
 		if len(parts) == 0 {
 			sh.mu.Lock()
-			if len(sh.line) > 0 { // came since
+			if len(sh.queue) > 0 { // came since
 				sh.mu.Unlock()
 				continue
 			}
-			sh.flights--
+			sh.inFlight--
 			sh.mu.Unlock()
 			return
 		}
-		sh.send(ctx, number, parts)
+		sh.sendRequest(ctx, number, parts)
 	}
 }
 
-// load takes what is in line, up to the size of a call.
-func (sh *shipper) load() (parts []part, number uint64) {
+// collectRequest takes what is in line, up to the size of a call.
+func (sh *shipper) collectRequest() (parts []part, number uint64) {
 	sh.collect.Lock()
 	defer sh.collect.Unlock()
 	for size := 0; size < shipBytes; {
 		sh.mu.Lock()
-		if len(sh.line) == 0 {
+		if len(sh.queue) == 0 {
 			sh.mu.Unlock()
 			break
 		}
-		f := sh.line[0]
-		sh.line[0] = nil
-		if sh.line = sh.line[1:]; len(sh.line) == 0 {
-			sh.line = nil
+		f := sh.queue[0]
+		sh.queue[0] = nil
+		if sh.queue = sh.queue[1:]; len(sh.queue) == 0 {
+			sh.queue = nil
 		}
 		f.queued = false
 		sh.mu.Unlock()
-		if p, n, ok := f.load(shipBytes - size); ok {
+		if p, n, ok := f.takeBatches(shipBytes - size); ok {
 			parts, size = append(parts, p), size+n
 		}
 	}
@@ -134,18 +134,18 @@ func (sh *shipper) load() (parts []part, number uint64) {
 	return parts, sh.number
 }
 
-// load takes the feed's next batches from memory; if they are there no more, it begins a catch-up from the log.
-func (f *feed) load(room int) (_ part, size int, ok bool) {
+// takeBatches takes the feed's next batches from memory; if they are there no more, it begins a catch-up from the log.
+func (f *feed) takeBatches(room int) (_ part, size int, ok bool) {
 	p := f.p
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	from, _, ok := f.Send()
-	if !ok || p.fenced || f.catching {
+	if !ok || p.fenced || f.catchingUp {
 		return part{}, 0, false
 	}
 	i := sort.Search(len(p.recent), func(i int) bool { return p.recent[i].base >= from })
 	if i == len(p.recent) || p.recent[i].base != from {
-		f.catching = p.s.work.Start(f.catchUp)
+		f.catchingUp = p.s.work.Start(f.catchUp)
 		return part{}, 0, false
 	}
 	req := &intrav1.SegmentAppend{Segment: rpc.SegmentKey(p.id), First: uint64(from)}
@@ -156,37 +156,37 @@ func (f *feed) load(room int) (_ part, size int, ok bool) {
 		end = p.recent[i].end
 	}
 	out := part{f, f.Sent(from, end), req}
-	f.ready() // what did not fit
+	f.enqueueIfPending() // what did not fit
 	return out, size, true
 }
 
-// send carries one call out and tells every machine what came of it.
-func (sh *shipper) send(ctx context.Context, number uint64, parts []part) {
+// sendRequest carries one call out and tells every machine what came of it.
+func (sh *shipper) sendRequest(ctx context.Context, number uint64, parts []part) {
 	req := &intrav1.ShipRequest{From: uint64(sh.s.cfg.Self), Boot: uint64(sh.s.cfg.Boot), Number: number}
 	for i := range parts {
 		req.Appends = append(req.Appends, parts[i].req)
 	}
-	answers, err := sh.call(ctx, req)
+	answers, err := sh.callFollower(ctx, req)
 	var paused []*feed
 	for i := range parts {
 		var a *intrav1.SegmentAnswer
 		if err == nil {
 			a = answers[i]
 		}
-		if parts[i].f.answered(parts[i].call, a) == replication.VerdictPause {
+		if parts[i].f.handleResponse(parts[i].call, a) == replication.VerdictPause {
 			paused = append(paused, parts[i].f)
 		}
 	}
-	sh.rest(paused)
+	sh.resumeAfterBackoff(paused)
 }
 
-// call asks the broker. An error means that there is no answer, not that nothing was done.
-func (sh *shipper) call(ctx context.Context, req *intrav1.ShipRequest) ([]*intrav1.SegmentAnswer, error) {
+// callFollower asks the broker. An error means that there is no answer, not that nothing was done.
+func (sh *shipper) callFollower(ctx context.Context, req *intrav1.ShipRequest) ([]*intrav1.SegmentAnswer, error) {
 	client, err := sh.s.deps.Peers.Client(sh.to)
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, shipPatience)
+	ctx, cancel := context.WithTimeout(ctx, shipTimeout)
 	defer cancel()
 	res, err := intrav1connect.NewReplicaServiceClient(client).Ship(ctx, req)
 	if err == nil && len(res.GetAnswers()) != len(req.GetAppends()) {
@@ -195,8 +195,8 @@ func (sh *shipper) call(ctx context.Context, req *intrav1.ShipRequest) ([]*intra
 	return res.GetAnswers(), err
 }
 
-// answered tells the machines the answer to a call; nil: there was none.
-func (f *feed) answered(c replication.Call, a *intrav1.SegmentAnswer) replication.Verdict {
+// handleResponse tells the machines the answer to a call; nil: there was none.
+func (f *feed) handleResponse(c replication.Call, a *intrav1.SegmentAnswer) replication.Verdict {
 	p := f.p
 	p.mu.Lock()
 	var verdict replication.Verdict
@@ -208,42 +208,42 @@ func (f *feed) answered(c replication.Call, a *intrav1.SegmentAnswer) replicatio
 	var ready []waiter
 	switch verdict {
 	case replication.VerdictCount:
-		f.to.well()
-		ready = p.confirm(f.to.to, storage.End(a.GetEnd()))
+		f.to.resetBackoff()
+		ready = p.confirmEnd(f.to.to, storage.End(a.GetEnd()))
 	case replication.VerdictGone:
 		p.machine.Gone(f.to.to, f.Gone())
 	}
-	p.trim()
-	f.ready()
-	p.unlockAndTell(ready)
+	p.trimRecent()
+	f.enqueueIfPending()
+	p.unlockAndNotify(ready)
 	if verdict == replication.VerdictGone {
-		p.askDue()
+		p.maybeRequestSeal()
 	}
 	return verdict
 }
 
-// well says that the broker answers.
-func (sh *shipper) well() {
+// resetBackoff says that the broker answers.
+func (sh *shipper) resetBackoff() {
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
 	sh.pause = 0
 }
 
-// rest resumes paused feeds after a pause that doubles while the broker does not answer.
-func (sh *shipper) rest(feeds []*feed) {
+// resumeAfterBackoff resumes paused feeds after a pause that doubles while the broker does not answer.
+func (sh *shipper) resumeAfterBackoff(feeds []*feed) {
 	if len(feeds) == 0 {
 		return
 	}
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
 	sh.paused = append(sh.paused, feeds...)
-	if sh.resting {
+	if sh.backingOff {
 		return
 	}
 	backoff := pause.Backoff{First: firstPause, Most: longestPause}
 	sh.pause = backoff.After(sh.pause)
 	delay := sh.pause
-	sh.resting = sh.s.work.Start(func(ctx context.Context) {
+	sh.backingOff = sh.s.work.Start(func(ctx context.Context) {
 		t := time.NewTimer(delay)
 		defer t.Stop()
 		select {
@@ -253,12 +253,12 @@ func (sh *shipper) rest(feeds []*feed) {
 		}
 		sh.mu.Lock()
 		feeds := sh.paused
-		sh.paused, sh.resting = nil, false
+		sh.paused, sh.backingOff = nil, false
 		sh.mu.Unlock()
 		for _, f := range feeds {
 			f.p.mu.Lock()
 			f.Resume()
-			f.ready()
+			f.enqueueIfPending()
 			f.p.mu.Unlock()
 		}
 	})
@@ -273,15 +273,15 @@ func (f *feed) catchUp(ctx context.Context) {
 		from, to, ok := f.Send()
 		live := ok && len(p.recent) > 0 && p.recent[0].base <= from
 		if !ok || live || p.fenced {
-			f.catching = false
-			f.ready()
+			f.catchingUp = false
+			f.enqueueIfPending()
 			p.mu.Unlock()
 			return
 		}
 		p.mu.Unlock()
 		batches, err := p.s.readServed(p.id, from, to, shipBytes, nil)
 		if err != nil || len(batches) == 0 {
-			f.wait(ctx, err)
+			f.awaitLog(ctx, err)
 			continue
 		}
 		req := &intrav1.SegmentAppend{Segment: rpc.SegmentKey(p.id), First: uint64(batches[0].Header.Base)}
@@ -291,12 +291,12 @@ func (f *feed) catchUp(ctx context.Context) {
 		p.mu.Lock()
 		call := f.Sent(from, batches[len(batches)-1].Header.End())
 		p.mu.Unlock()
-		f.to.send(ctx, 0, []part{{f, call, req}})
+		f.to.sendRequest(ctx, 0, []part{{f, call, req}})
 	}
 }
 
-// wait waits for what is queued and not in the file yet, or a little; after an error, for a while.
-func (f *feed) wait(ctx context.Context, err error) {
+// awaitLog waits for what is queued and not in the file yet, or a little; after an error, for a while.
+func (f *feed) awaitLog(ctx context.Context, err error) {
 	if err != nil {
 		f.p.s.deps.Logger.WarnContext(ctx, "follower cannot be brought up from the log", "segment", f.p.id.String(), "follower", f.to.to.String(), "error", err)
 		_ = pause.For(ctx, longestPause)

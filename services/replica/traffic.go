@@ -22,16 +22,16 @@ func (t Traffic) Plus(o Traffic) Traffic {
 // meter counts what a primary takes. The header of a batch says between which positions its records lie. Where that is in both halves only the records could tell how
 // much belongs to each: of the ranges that somebody wants to know that of, one such batch at a time is kept, and stands for the others.
 type meter struct {
-	upper   storage.Position // where the upper half begins
-	halves  Traffic
-	both    Traffic // the first of its numbers: of batches with records in both halves
-	wanted  bool
-	example []byte // such a batch, which nobody changes any more
+	upper  storage.Position // where the upper half begins
+	halves Traffic
+	both   Traffic // the first of its numbers: of batches with records in both halves
+	wanted bool
+	sample []byte // such a batch, which nobody changes any more
 }
 
 func newMeter(s storage.Slice) meter { return meter{upper: s.First() + (s.Last()-s.First())/2 + 1} }
 
-func (m *meter) count(h *batch.Header, b []byte) {
+func (m *meter) countBatch(h *batch.Header, b []byte) {
 	to, half := &m.halves, 0
 	switch {
 	case h.Lowest >= m.upper:
@@ -39,28 +39,28 @@ func (m *meter) count(h *batch.Header, b []byte) {
 	case h.Highest >= m.upper:
 		to = &m.both
 		if m.wanted {
-			m.example, m.wanted = b, false
+			m.sample, m.wanted = b, false
 		}
 	}
 	to.Bytes[half] += uint64(len(b))
 	to.Records[half] += uint64(h.Records)
 }
 
-// read gives what was counted since the last call, and begins anew. wanted: the next reader will want to know about both halves.
-func (m *meter) read(wanted bool) meter {
+// takeCounts gives what was counted since the last call, and begins anew. wanted: the next reader will want to know about both halves.
+func (m *meter) takeCounts(wanted bool) meter {
 	out := *m
 	*m = meter{upper: m.upper, wanted: wanted}
 	return out
 }
 
-// sum shares out what came for both halves, by the example; without one, evenly.
-func (m *meter) sum() Traffic {
+// estimateTraffic shares out what came for both halves, by the example; without one, evenly.
+func (m *meter) estimateTraffic() Traffic {
 	if m.both.Records[0] == 0 {
 		return m.halves
 	}
 	of := Traffic{Bytes: [2]uint64{1, 1}, Records: [2]uint64{1, 1}}
 	var d batch.Decoder
-	if h, err := d.Open(m.example); err == nil {
+	if h, err := d.Open(m.sample); err == nil {
 		of = Traffic{}
 		var r batch.Record
 		for d.Next(&r) {
@@ -86,28 +86,28 @@ func (m *meter) sum() Traffic {
 // whatever their batches are like. The caller gives busy away.
 func (s *Service) Traffic(busy map[storage.RangeID]bool) map[storage.RangeID]Traffic {
 	s.mu.Lock()
-	out := s.before
-	s.before, s.busy = map[storage.RangeID]Traffic{}, busy
+	out := s.pastTraffic
+	s.pastTraffic, s.busy = map[storage.RangeID]Traffic{}, busy
 	s.mu.Unlock()
-	for _, p := range s.all() {
-		if t := p.traffic(busy[p.id.Range]); t != (Traffic{}) {
+	for _, p := range s.listPrimaries() {
+		if t := p.takeTraffic(busy[p.id.Range]); t != (Traffic{}) {
 			out[p.id.Range] = out[p.id.Range].Plus(t)
 		}
 	}
 	return out
 }
 
-func (p *primary) traffic(wanted bool) Traffic {
+func (p *primary) takeTraffic(wanted bool) Traffic {
 	p.mu.Lock()
-	m := p.meter.read(wanted)
+	m := p.meter.takeCounts(wanted)
 	p.mu.Unlock()
-	return m.sum()
+	return m.estimateTraffic()
 }
 
-// keepTraffic keeps what came into a segment that is not served any more for the next call of Traffic.
-func (s *Service) keepTraffic(p *primary) {
-	t := p.traffic(false)
+// saveTraffic keeps what came into a segment that is not served any more for the next call of Traffic.
+func (s *Service) saveTraffic(p *primary) {
+	t := p.takeTraffic(false)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.before[p.id.Range] = s.before[p.id.Range].Plus(t)
+	s.pastTraffic[p.id.Range] = s.pastTraffic[p.id.Range].Plus(t)
 }

@@ -8,9 +8,9 @@ import (
 // Watch tells c when more of a segment may be readable: more is committed, or written, or its state has changed. A segment may be watched that this broker has yet to open.
 func (s *Service) Watch(id storage.SegmentID, c chan<- struct{}) (cancel func()) {
 	stop := s.deps.Store.Watch(id, c)
-	p := s.primary(id)
+	p := s.findPrimary(id)
 	if p == nil {
-		p = s.expect(id, c)
+		p = s.watchForOpen(id, c)
 	}
 	if p == nil {
 		return func() {
@@ -36,8 +36,8 @@ func (s *Service) Watch(id storage.SegmentID, c chan<- struct{}) (cancel func())
 	}
 }
 
-// expect notes that c waits for this broker to open a segment, unless it has by now.
-func (s *Service) expect(id storage.SegmentID, c chan<- struct{}) *primary {
+// watchForOpen notes that c waits for this broker to open a segment, unless it has by now.
+func (s *Service) watchForOpen(id storage.SegmentID, c chan<- struct{}) *primary {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if p := s.primaries[id]; p != nil {
@@ -50,8 +50,8 @@ func (s *Service) expect(id storage.SegmentID, c chan<- struct{}) *primary {
 	return nil
 }
 
-// opened tells who waits for a segment. Called with mu held.
-func (s *Service) opened(id storage.SegmentID) {
+// notifyOpened tells who waits for a segment. Called with mu held.
+func (s *Service) notifyOpened(id storage.SegmentID) {
 	for c := range s.expected[id] {
 		tasks.Notify(c)
 	}

@@ -26,8 +26,8 @@ func (r *Router) Read(ctx context.Context, seg *metadata.Segment, from storage.O
 	}
 	var errs []error
 	limit, _, _ := seg.Remaining()
-	for _, b := range r.nearest(seg) {
-		got, err := r.readCopy(ctx, b, seg, from, limit, maxBytes, alloc)
+	for _, b := range r.orderReplicas(seg) {
+		got, err := r.readReplica(ctx, b, seg, from, limit, maxBytes, alloc)
 		if err == nil && len(got) == 0 {
 			err = fmt.Errorf("copy on broker %s is short: %w", b, storage.ErrUnavailable)
 		}
@@ -35,7 +35,7 @@ func (r *Router) Read(ctx context.Context, seg *metadata.Segment, from storage.O
 			return got, limit, nil
 		}
 		if errs = append(errs, err); ctx.Err() != nil {
-			return nil, 0, unreadable(errs)
+			return nil, 0, joinReadErrors(errs)
 		}
 	}
 	if seg.Object != nil && r.deps.Cold != nil {
@@ -45,12 +45,12 @@ func (r *Router) Read(ctx context.Context, seg *metadata.Segment, from storage.O
 		}
 		errs = append(errs, err)
 	}
-	return nil, 0, unreadable(errs)
+	return nil, 0, joinReadErrors(errs)
 }
 
-// unreadable is why no copy could be read. A copy that could not be reached is no proof that the data is damaged or gone; that the bucket has no such
+// joinReadErrors is why no copy could be read. A copy that could not be reached is no proof that the data is damaged or gone; that the bucket has no such
 // object is (coldread.ErrGone), if the record still names it.
-func unreadable(errs []error) error {
+func joinReadErrors(errs []error) error {
 	if len(errs) == 0 {
 		return fmt.Errorf("no copy and no object is on record: %w", storage.ErrUnavailable)
 	}
@@ -62,8 +62,8 @@ func unreadable(errs []error) error {
 	return errors.Join(errs...)
 }
 
-// nearest is the set of a segment with this broker first, and those last that seem to be away.
-func (r *Router) nearest(seg *metadata.Segment) []storage.BrokerID {
+// orderReplicas is the set of a segment with this broker first, and those last that seem to be away.
+func (r *Router) orderReplicas(seg *metadata.Segment) []storage.BrokerID {
 	far := func(b storage.BrokerID) int {
 		switch {
 		case b == r.cfg.Self:
@@ -76,15 +76,15 @@ func (r *Router) nearest(seg *metadata.Segment) []storage.BrokerID {
 	return slices.SortedStableFunc(slices.Values(seg.Replicas), func(a, b storage.BrokerID) int { return cmp.Compare(far(a), far(b)) })
 }
 
-// patience bounds one call to another broker for a reader. One that seems to be away may be there all the same, and mostly is not.
-func (r *Router) patience(b storage.BrokerID) time.Duration {
+// chooseTimeout bounds one call to another broker for a reader. One that seems to be away may be there all the same, and mostly is not.
+func (r *Router) chooseTimeout(b storage.BrokerID) time.Duration {
 	if r.deps.Impaired(b) {
 		return wire.ReadTimeout / 5
 	}
 	return wire.ReadTimeout
 }
 
-func (r *Router) readCopy(ctx context.Context, b storage.BrokerID, seg *metadata.Segment, from storage.Offset, limit storage.End, maxBytes int,
+func (r *Router) readReplica(ctx context.Context, b storage.BrokerID, seg *metadata.Segment, from storage.Offset, limit storage.End, maxBytes int,
 	alloc func(n int) []byte) ([]reader.Batch, error) {
 	if b == r.cfg.Self {
 		got, err := r.deps.Store.Read(seg.ID, from, limit, maxBytes, alloc)
@@ -93,16 +93,16 @@ func (r *Router) readCopy(ctx context.Context, b storage.BrokerID, seg *metadata
 		}
 		return got, err
 	}
-	got, _, err := r.readThere(ctx, b, &intrav1.ReadRequest{Segment: rpc.SegmentKey(seg.ID), From: uint64(from), Limit: uint64(limit), MaxBytes: uint32(maxBytes)})
+	got, _, err := r.readRemote(ctx, b, &intrav1.ReadRequest{Segment: rpc.SegmentKey(seg.ID), From: uint64(from), Limit: uint64(limit), MaxBytes: uint32(maxBytes)})
 	return got, err
 }
 
-func (r *Router) readThere(ctx context.Context, b storage.BrokerID, req *intrav1.ReadRequest) ([]reader.Batch, storage.End, error) {
+func (r *Router) readRemote(ctx context.Context, b storage.BrokerID, req *intrav1.ReadRequest) ([]reader.Batch, storage.End, error) {
 	there, err := wire.NewRemote(r.deps.Peers, b)
 	if err != nil {
 		return nil, 0, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, r.patience(b))
+	ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(b))
 	defer cancel()
 	return there.Read(ctx, req)
 }
@@ -113,13 +113,13 @@ func (r *Router) readOpen(ctx context.Context, seg *metadata.Segment, from stora
 		if errors.Is(err, storage.ErrUnknownSegment) {
 			return nil, storage.EndBefore(seg.Base), nil // recorded and not opened yet
 		}
-		r.suspect(seg.ID, err)
+		r.reportPrimaryFailure(seg.ID, err)
 		return got, committed, err
 	}
-	got, committed, err := r.readThere(ctx, seg.Primary(), &intrav1.ReadRequest{
+	got, committed, err := r.readRemote(ctx, seg.Primary(), &intrav1.ReadRequest{
 		Segment: rpc.SegmentKey(seg.ID), Open: true, From: uint64(from), Limit: uint64(storage.MaxOffset), MaxBytes: uint32(maxBytes),
 	})
-	r.suspect(seg.ID, err)
+	r.reportPrimaryFailure(seg.ID, err)
 	switch {
 	case errors.Is(err, storage.ErrUnknownSegment):
 		return nil, storage.EndBefore(seg.Base), nil // recorded and not opened yet
@@ -130,53 +130,53 @@ func (r *Router) readOpen(ctx context.Context, seg *metadata.Segment, from stora
 	return got, committed, err
 }
 
-// committedHere is the committed end of a segment whose primary is this broker. One that this broker has no replica of was recorded a moment ago
+// readLocalEnd is the committed end of a segment whose primary is this broker. One that this broker has no replica of was recorded a moment ago
 // and not opened yet: nothing can have been acknowledged in it.
-func (r *Router) committedHere(seg *metadata.Segment) (storage.End, error) {
+func (r *Router) readLocalEnd(seg *metadata.Segment) (storage.End, error) {
 	end, err := r.deps.Local.Committed(seg.ID)
 	if errors.Is(err, storage.ErrUnknownSegment) {
 		return storage.EndBefore(seg.Base), nil
 	}
-	r.suspect(seg.ID, err)
+	r.reportPrimaryFailure(seg.ID, err)
 	return end, err
 }
 
 // Committed is what is committed of an open segment, asked at its primary.
 func (r *Router) Committed(ctx context.Context, seg *metadata.Segment) (storage.End, error) {
-	return r.committed(ctx, seg, false)
+	return r.readCommittedEnd(ctx, seg, false)
 }
 
 // Latest is Committed, behind a quorum contact that began after this call (INV-C13): what was acknowledged before it lies below.
 func (r *Router) Latest(ctx context.Context, seg *metadata.Segment) (storage.End, error) {
-	return r.committed(ctx, seg, true)
+	return r.readCommittedEnd(ctx, seg, true)
 }
 
-func (r *Router) committed(ctx context.Context, seg *metadata.Segment, contact bool) (storage.End, error) {
+func (r *Router) readCommittedEnd(ctx context.Context, seg *metadata.Segment, contact bool) (storage.End, error) {
 	if seg.Primary() == r.cfg.Self {
 		if contact {
 			if err := r.deps.Local.Contact(ctx, seg.ID); err != nil {
-				r.suspect(seg.ID, err) // followers may be gone: the others are to go on without them
-				return r.unopened(seg, err)
+				r.reportPrimaryFailure(seg.ID, err) // followers may be gone: the others are to go on without them
+				return r.treatUnopenedAsEmpty(seg, err)
 			}
 		}
-		return r.committedHere(seg)
+		return r.readLocalEnd(seg)
 	}
 	there, err := wire.NewRemote(r.deps.Peers, seg.Primary())
 	if err != nil {
 		return 0, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, r.patience(seg.Primary()))
+	ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(seg.Primary()))
 	defer cancel()
 	end, err := there.Tail(ctx, &intrav1.TailRequest{Segment: rpc.SegmentKey(seg.ID), Contact: contact})
-	r.suspect(seg.ID, err)
+	r.reportPrimaryFailure(seg.ID, err)
 	if err != nil {
-		return r.unopened(seg, err)
+		return r.treatUnopenedAsEmpty(seg, err)
 	}
 	return end, nil
 }
 
-// unopened answers for a segment that its primary does not know yet.
-func (r *Router) unopened(seg *metadata.Segment, err error) (storage.End, error) {
+// treatUnopenedAsEmpty answers for a segment that its primary does not know yet.
+func (r *Router) treatUnopenedAsEmpty(seg *metadata.Segment, err error) (storage.End, error) {
 	if errors.Is(err, storage.ErrUnknownSegment) {
 		return storage.EndBefore(seg.Base), nil
 	}
@@ -185,7 +185,7 @@ func (r *Router) unopened(seg *metadata.Segment, err error) (storage.End, error)
 
 // OffsetAt is the first offset of a segment appended at or after a time.
 func (r *Router) OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error) {
-	from := r.nearest(seg)
+	from := r.orderReplicas(seg)
 	if seg.State == metadata.SegmentOpen {
 		from = seg.Replicas[:1]
 	}
@@ -207,7 +207,7 @@ func (r *Router) OffsetAt(ctx context.Context, seg *metadata.Segment, at storage
 		}
 		errs = append(errs, err)
 	}
-	return 0, unreadable(errs)
+	return 0, joinReadErrors(errs)
 }
 
 func (r *Router) offsetAt(ctx context.Context, b storage.BrokerID, id storage.SegmentID, at storage.Time) (storage.Offset, error) {
@@ -218,7 +218,7 @@ func (r *Router) offsetAt(ctx context.Context, b storage.BrokerID, id storage.Se
 	if err != nil {
 		return 0, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, r.patience(b))
+	ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(b))
 	defer cancel()
 	return there.OffsetAt(ctx, id, at)
 }
@@ -228,17 +228,17 @@ func (r *Router) Watch(seg *metadata.Segment, beyond storage.End, c chan<- struc
 	if seg.Primary() == r.cfg.Self {
 		return r.deps.Local.Watch(seg.ID, c)
 	}
-	return r.tails.watch(seg, beyond, c)
+	return r.tails.watchSegment(seg, beyond, c)
 }
 
 // Grown reports whether an open segment that somebody watches may have something at an offset: who has looked before needs no call to find out. False is
 // what its primary has said a moment ago, and no answer to a question that comes after that.
 func (r *Router) Grown(seg *metadata.Segment, at storage.Offset) bool {
-	return seg.Primary() == r.cfg.Self || r.tails.grown(seg.ID, at)
+	return seg.Primary() == r.cfg.Self || r.tails.mayHaveOffset(seg.ID, at)
 }
 
-// tail asks the primary of an open segment for its end.
-func (r *Router) tail(ctx context.Context, seg *metadata.Segment, beyond storage.End, wait time.Duration) (storage.End, error) {
+// pollPrimary asks the primary of an open segment for its end.
+func (r *Router) pollPrimary(ctx context.Context, seg *metadata.Segment, beyond storage.End, wait time.Duration) (storage.End, error) {
 	there, err := wire.NewRemote(r.deps.Peers, seg.Primary())
 	if err != nil {
 		return 0, err
@@ -247,7 +247,7 @@ func (r *Router) tail(ctx context.Context, seg *metadata.Segment, beyond storage
 	defer cancel()
 	end, err := there.Tail(call, &intrav1.TailRequest{Segment: rpc.SegmentKey(seg.ID), Beyond: uint64(beyond), WaitMs: uint32(wait / time.Millisecond)})
 	if ctx.Err() == nil {
-		r.suspect(seg.ID, err)
+		r.reportPrimaryFailure(seg.ID, err)
 	}
 	return end, err
 }

@@ -62,8 +62,8 @@ type Deps struct {
 	Impaired func(storage.BrokerID) bool
 	// Damaged is called when the local replica of a sealed segment is corrupt or missing.
 	Damaged func(storage.SegmentID)
-	// AskPass asks the coordinator to seal a segment.
-	AskPass func(storage.SegmentID, replication.Reason)
+	// RequestSeal asks the coordinator to seal a segment.
+	RequestSeal func(storage.SegmentID, replication.Reason)
 }
 
 // Router locates the replicas of a segment from its metadata and calls them.
@@ -74,14 +74,14 @@ type Router struct {
 	tails *tails
 
 	mu         sync.Mutex
-	forwarders map[line]*forwarder
+	forwarders map[forwarderKey]*forwarder
 }
 
 // New returns a router. It does no I/O.
 func New(cfg Config, deps Deps) *Router {
 	cfg.ProduceDeadline = cmp.Or(cfg.ProduceDeadline, 5*time.Second)
-	r := &Router{cfg: cfg, deps: deps, work: tasks.NewGroup(), forwarders: map[line]*forwarder{}}
-	r.tails = &tails{ask: r.tail, start: r.work.Start, of: map[storage.SegmentID]*tail{}}
+	r := &Router{cfg: cfg, deps: deps, work: tasks.NewGroup(), forwarders: map[forwarderKey]*forwarder{}}
+	r.tails = &tails{poll: r.pollPrimary, start: r.work.Start, bySegment: map[storage.SegmentID]*tail{}}
 	return r
 }
 
@@ -92,7 +92,7 @@ const pruneInterval = 250 * time.Millisecond
 func (r *Router) Run(ctx context.Context) {
 	defer r.work.Stop()
 	for pause.For(ctx, pruneInterval) == nil {
-		r.joinLines(time.Now())
+		r.pruneForwarders(time.Now())
 	}
 }
 
@@ -101,13 +101,13 @@ func (r *Router) Append(seg *metadata.Segment, b []byte, done func(wire.Appended
 	if seg.Primary() == r.cfg.Self {
 		return r.deps.Local.Append(seg.ID, b, done)
 	}
-	return r.forward(seg.Primary(), seg.ID, b, done)
+	return r.forwardBatch(seg.Primary(), seg.ID, b, done)
 }
 
-// suspect asks for a pass over a segment that somebody could not read or write for want of its primary: it does not answer, or answers that it does not serve it,
+// reportPrimaryFailure asks for a pass over a segment that somebody could not read or write for want of its primary: it does not answer, or answers that it does not serve it,
 // as after a restart. Whether that is so is found out by the pass.
-func (r *Router) suspect(id storage.SegmentID, err error) {
+func (r *Router) reportPrimaryFailure(id storage.SegmentID, err error) {
 	if errors.Is(err, storage.ErrUnavailable) || errors.Is(err, storage.ErrStaleRoute) {
-		r.deps.AskPass(id, replication.ReasonPrimaryGone)
+		r.deps.RequestSeal(id, replication.ReasonPrimaryGone)
 	}
 }

@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// tailEvery is how long a primary holds a question for the end of its segment if nothing comes. It can be long: the record of the topic tells of a primary that has died.
-	tailEvery = wire.MaxTailWait
+	// tailWait is how long a primary holds a question for the end of its segment if nothing comes. It can be long: the record of the topic tells of a primary that has died.
+	tailWait = wire.MaxTailWait
 	// firstTailPause is how long nobody is asked after a question that failed: a segment that was recorded a moment ago is opened in the next. It grows up to tailPause.
 	firstTailPause = 5 * time.Millisecond
 	tailPause      = time.Second
@@ -24,12 +24,12 @@ const (
 // tails knows how far the open segments of other brokers have grown, for all readers here: one question is under way for each segment that somebody waits
 // for, however many do.
 type tails struct {
-	// ask returns the committed end: at once if it lies beyond the given one, else after the wait.
-	ask   func(ctx context.Context, seg *metadata.Segment, beyond storage.End, wait time.Duration) (storage.End, error)
+	// poll returns the committed end: at once if it lies beyond the given one, else after the wait.
+	poll  func(ctx context.Context, seg *metadata.Segment, beyond storage.End, wait time.Duration) (storage.End, error)
 	start func(func(context.Context)) bool
 
-	mu sync.Mutex
-	of map[storage.SegmentID]*tail
+	mu        sync.Mutex
+	bySegment map[storage.SegmentID]*tail
 }
 
 type tail struct {
@@ -38,17 +38,17 @@ type tail struct {
 	known   bool // the last question was answered, with end
 }
 
-// watch tells c when there is more than beyond, or when to look for oneself, until cancel is called.
-func (s *tails) watch(seg *metadata.Segment, beyond storage.End, c chan<- struct{}) (cancel func()) {
+// watchSegment tells c when there is more than beyond, or when to look for oneself, until cancel is called.
+func (s *tails) watchSegment(seg *metadata.Segment, beyond storage.End, c chan<- struct{}) (cancel func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	t := s.of[seg.ID]
+	t := s.bySegment[seg.ID]
 	if t == nil {
 		t = &tail{waiting: map[chan<- struct{}]storage.End{}}
-		if !s.start(func(ctx context.Context) { s.keepAsking(ctx, seg, t) }) {
+		if !s.start(func(ctx context.Context) { s.pollLoop(ctx, seg, t) }) {
 			return func() {}
 		}
-		s.of[seg.ID] = t
+		s.bySegment[seg.ID] = t
 	}
 	t.waiting[c] = beyond
 	if t.known && t.end > beyond {
@@ -61,24 +61,24 @@ func (s *tails) watch(seg *metadata.Segment, beyond storage.End, c chan<- struct
 	}
 }
 
-// grown reports whether a segment may have something at an offset: false only if its primary has just said that it has not.
-func (s *tails) grown(id storage.SegmentID, at storage.Offset) bool {
+// mayHaveOffset reports whether a segment may have something at an offset: false only if its primary has just said that it has not.
+func (s *tails) mayHaveOffset(id storage.SegmentID, at storage.Offset) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	t := s.of[id]
+	t := s.bySegment[id]
 	return t == nil || !t.known || t.end.Holds(at)
 }
 
-// keepAsking asks as long as somebody waits when an answer comes.
-func (s *tails) keepAsking(ctx context.Context, seg *metadata.Segment, t *tail) {
+// pollLoop asks as long as somebody waits when an answer comes.
+func (s *tails) pollLoop(ctx context.Context, seg *metadata.Segment, t *tail) {
 	beyond, wait := storage.End(0), time.Duration(0) // the first answer is to say how far it is
 	rest := pause.Backoff{First: firstTailPause, Most: tailPause}
 	for {
-		end, err := s.ask(ctx, seg, beyond, wait)
-		if !s.answered(ctx, seg.ID, t, end, err) {
+		end, err := s.poll(ctx, seg, beyond, wait)
+		if !s.publishEnd(ctx, seg.ID, t, end, err) {
 			return
 		}
-		beyond, wait = end, tailEvery
+		beyond, wait = end, tailWait
 		if err == nil {
 			rest.Reset()
 			continue
@@ -88,8 +88,8 @@ func (s *tails) keepAsking(ctx context.Context, seg *metadata.Segment, t *tail) 
 	}
 }
 
-// answered passes an answer on, and reports whether to ask again.
-func (s *tails) answered(ctx context.Context, id storage.SegmentID, t *tail, end storage.End, err error) bool {
+// publishEnd passes an answer on, and reports whether to ask again.
+func (s *tails) publishEnd(ctx context.Context, id storage.SegmentID, t *tail, end storage.End, err error) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	lost := t.known && err != nil
@@ -103,8 +103,8 @@ func (s *tails) answered(ctx context.Context, id storage.SegmentID, t *tail, end
 	if len(t.waiting) > 0 && ctx.Err() == nil {
 		return true
 	}
-	if s.of[id] == t {
-		delete(s.of, id)
+	if s.bySegment[id] == t {
+		delete(s.bySegment, id)
 	}
 	return false
 }

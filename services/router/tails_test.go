@@ -61,7 +61,7 @@ func TestReadersShareOneQuestion(t *testing.T) {
 		const readers = 100
 		f := &far{end: 7, grown: make(chan struct{})}
 		w := tasks.NewGroup()
-		s := &tails{ask: f.ask, start: w.Start, of: map[storage.SegmentID]*tail{}}
+		s := &tails{poll: f.ask, start: w.Start, bySegment: map[storage.SegmentID]*tail{}}
 		seg := &metadata.Segment{ID: id}
 		look := func() (heard int) { // each reader looks, and waits for a second
 			var all sync.WaitGroup
@@ -69,7 +69,7 @@ func TestReadersShareOneQuestion(t *testing.T) {
 			for range readers {
 				all.Go(func() {
 					c := make(chan struct{}, 1)
-					defer s.watch(seg, 7, c)()
+					defer s.watchSegment(seg, 7, c)()
 					select {
 					case <-c:
 						mu.Lock()
@@ -89,11 +89,11 @@ func TestReadersShareOneQuestion(t *testing.T) {
 		}
 		f.mu.Lock()
 		// Between two looks there may be nobody for a moment: then the next one asks anew. Without sharing it would be 6,000 times.
-		if most := 2 * int(time.Minute/tailEvery); f.asked > most {
+		if most := 2 * int(time.Minute/tailWait); f.asked > most {
 			t.Errorf("the primary was asked %d times in a minute, want %d at most", f.asked, most)
 		}
 		f.mu.Unlock()
-		if s.grown(id, 7) || !s.grown(id, 6) {
+		if s.mayHaveOffset(id, 7) || !s.mayHaveOffset(id, 6) {
 			t.Error("it is not known how far the segment is")
 		}
 		time.AfterFunc(time.Millisecond, func() { f.set(8, nil) })
@@ -114,13 +114,13 @@ func TestReadersShareOneQuestion(t *testing.T) {
 			if n := look(); errors.Is(c.err, storage.ErrUnavailable) && n > 0 {
 				t.Errorf("%v: %d readers were told again", c.err, n)
 			}
-			if !s.grown(id, 7) {
+			if !s.mayHaveOffset(id, 7) {
 				t.Errorf("%v: whoever looks is told that there is nothing", c.err)
 			}
 			f.set(7, errors.New("over"))
 			<-time.After(time.Minute)
 			s.mu.Lock()
-			if len(s.of) != 0 {
+			if len(s.bySegment) != 0 {
 				t.Error("a segment is asked for though nobody waits")
 			}
 			s.mu.Unlock()

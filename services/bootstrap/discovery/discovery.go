@@ -28,10 +28,10 @@ const (
 	// helloTimeout bounds a round: an answer that comes later does not count.
 	helloTimeout = 2 * time.Second
 	joinTimeout  = 10 * time.Second
-	// lookEvery is how often the bucket is read anew while those whom it names are waited for: they may have moved.
-	lookEvery = 30 * time.Second
-	// maxAgain is how often a round asks again: once to confirm, and once for those that the bucket names.
-	maxAgain = 4
+	// bucketInterval is how often the bucket is read anew while those whom it names are waited for: they may have moved.
+	bucketInterval = 30 * time.Second
+	// maxConfirmRounds is how often a round asks again: once to confirm, and once for those that the bucket names.
+	maxConfirmRounds = 4
 	// Bounds of what comes from outside.
 	maxList       = 64
 	maxAddress    = 256
@@ -102,13 +102,13 @@ type Marker interface {
 	// Cluster is what is durable; zero for none.
 	Cluster() storage.ClusterID
 	// Found draws an id and makes it, and that its founding is due, durable before it returns.
-	Found() (storage.ClusterID, error)
+	Bootstrap() (storage.ClusterID, error)
 	// Join makes the cluster durable before it returns.
 	Join(storage.ClusterID) error
 }
 
-// Newcomer is a broker that asks to be admitted.
-type Newcomer struct {
+// Applicant is a broker that asks to be admitted.
+type Applicant struct {
 	Broker storage.BrokerID
 	// Level is the highest that it understands.
 	Level                  storage.Level
@@ -145,11 +145,11 @@ type Known struct {
 // Admitter records brokers in the cluster. Admitting one again changes nothing. An error that wraps storage.ErrFolderRefused,
 // storage.ErrNewerFormat or storage.ErrInvalid is final; any other is temporary.
 type Admitter interface {
-	Admit(ctx context.Context, n Newcomer) (Admission, error)
+	Admit(ctx context.Context, n Applicant) (Admission, error)
 }
 
-// Record is what a bucket tells of a cluster that has something in it.
-type Record struct {
+// BucketCluster is what a bucket tells of a cluster that has something in it.
+type BucketCluster struct {
 	Cluster storage.ClusterID
 	// Brokers are the RPC addresses under which its brokers are found, if it has recorded them.
 	Brokers []string
@@ -163,8 +163,8 @@ type Deps struct {
 	Dial func(address string) *connect.Client
 	// Lookup returns the IP addresses of a host. Nil: the system's.
 	Lookup func(ctx context.Context, host string) ([]net.IPAddr, error)
-	// Recorded reads what the bucket tells of clusters; it gives up in time. Nil: there is no bucket.
-	Recorded func(context.Context) ([]Record, error)
+	// ListBucketClusters reads what the bucket tells of clusters; it gives up in time. Nil: there is no bucket.
+	ListBucketClusters func(context.Context) ([]BucketCluster, error)
 	// Command is what a person types to have the broker at an RPC address found a cluster.
 	Command func(address string, ignoreUnreachable bool) string
 	// State is what the broker tells others of its storage, with free and total bytes of its disk. Nil: nothing.
@@ -177,28 +177,28 @@ type Service struct {
 	deps Deps
 	log  *slog.Logger
 	list []string // sorted
-	ask  chan initOrder
+	ask  chan initRequest
 
 	// Of the goroutine that settles.
-	recorded    []Record
-	looked      time.Time
-	bucketFault string
+	bucketClusters []BucketCluster
+	bucketReadAt   time.Time
+	bucketFault    string
 
-	mu       sync.Mutex
-	init     *initOrder // under way
-	joining  bool
-	settling bool
-	waits    string // what Settle waits for
-	admitter Admitter
+	mu          sync.Mutex
+	init        *initRequest // under way
+	joining     bool
+	discovering bool
+	waits       string // what Settle waits for
+	admitter    Admitter
 }
 
-// initOrder is an order to found alone, and where its end is told.
-type initOrder struct {
+// initRequest is an order to found alone, and where its end is told.
+type initRequest struct {
 	ignoreUnreachable bool
-	done              chan initEnd // has room for one
+	done              chan initResponse // has room for one
 }
 
-type initEnd struct {
+type initResponse struct {
 	cluster storage.ClusterID
 	err     error
 }
@@ -223,48 +223,48 @@ func New(cfg Config, deps Deps) (*Service, error) {
 		deps.Lookup = net.DefaultResolver.LookupIPAddr
 	}
 	cfg.Seeds = slices.DeleteFunc(slices.Clone(cfg.Seeds), func(a string) bool { return a == cfg.RPC }) // it has nothing to tell itself
-	return &Service{cfg: cfg, deps: deps, log: deps.Logger, list: slices.Sorted(slices.Values(cfg.List)), ask: make(chan initOrder)}, nil
+	return &Service{cfg: cfg, deps: deps, log: deps.Logger, list: slices.Sorted(slices.Values(cfg.List)), ask: make(chan initRequest)}, nil
 }
 
-// standing is how this broker stands now.
-func (s *Service) standing() Standing {
+// localState is how this broker stands now.
+func (s *Service) localState() LocalState {
 	s.mu.Lock()
-	joining, order := s.joining, Order{List: s.list, Alone: s.cfg.Alone}
+	joining, order := s.joining, Intent{List: s.list, Alone: s.cfg.Alone}
 	if s.init != nil {
 		order.Alone, order.IgnoreUnreachable = true, s.init.ignoreUnreachable
 		order.Manual = true
 	}
 	s.mu.Unlock()
 	// The marker last: a join that was under way is either seen in joining, or has written it.
-	return Standing{Broker: s.cfg.Self, Address: s.cfg.RPC, Cluster: s.deps.Marker.Cluster(), Order: order, Joining: joining}
+	return LocalState{Broker: s.cfg.Self, Address: s.cfg.RPC, Cluster: s.deps.Marker.Cluster(), Intent: order, Joining: joining}
 }
 
 // Outcome is how a broker came to its cluster.
 type Outcome struct {
 	Cluster storage.ClusterID
-	// Founded: this broker founds it, now or by an earlier start of this Service.
-	Founded bool
+	// Bootstrapped: this broker founds it, now or by an earlier start of this Service.
+	Bootstrapped bool
 	// Known are brokers of the cluster, if it was joined now.
 	Known []Known
 	// At is the address of the broker that admitted this one, if it was joined now.
 	At string
-	// Beside are the clusters that have something in the bucket, if one was founded now.
-	Beside []Record
+	// OtherClusters are the clusters that have something in the bucket, if one was founded now.
+	OtherClusters []BucketCluster
 }
 
-// Settle returns the cluster of this broker: at once if its disk names one, else as soon as one is founded or joined. It asks and waits until
+// Discover returns the cluster of this broker: at once if its disk names one, else as soon as one is founded or joined. It asks and waits until
 // ctx ends. One call at a time. Errors: storage.ErrFolderRefused (the cluster will never admit this broker), those of ctx and of the marker.
-func (s *Service) Settle(ctx context.Context) (Outcome, error) {
+func (s *Service) Discover(ctx context.Context) (Outcome, error) {
 	if c := s.deps.Marker.Cluster(); !c.IsZero() {
 		return Outcome{Cluster: c}, nil
 	}
-	s.setSettling(true)
-	defer s.setSettling(false)
+	s.setDiscovering(true)
+	defer s.setDiscovering(false)
 	var why string
 	pause := time.NewTimer(0)
 	defer pause.Stop()
 	for {
-		var order *initOrder
+		var order *initRequest
 		select {
 		case <-ctx.Done():
 			return Outcome{}, fmt.Errorf("no cluster yet: %s: %w", why, ctx.Err())
@@ -272,11 +272,11 @@ func (s *Service) Settle(ctx context.Context) (Outcome, error) {
 			order = &o
 		case <-pause.C:
 		}
-		out, v, err := s.round(ctx, order)
+		out, v, err := s.runRound(ctx, order)
 		if err != nil || !out.Cluster.IsZero() {
 			return out, err
 		}
-		if now := s.explain(v); now != why && order == nil && ctx.Err() == nil {
+		if now := s.explainWait(v); now != why && order == nil && ctx.Err() == nil {
 			why = now
 			s.setWaits(why)
 			s.log.InfoContext(ctx, "this broker belongs to no cluster yet", "waits", why)
@@ -285,12 +285,12 @@ func (s *Service) Settle(ctx context.Context) (Outcome, error) {
 	}
 }
 
-// explain is why a round led nowhere, and what a person can do about it who knows more.
-func (s *Service) explain(v Verdict) string {
+// explainWait is why a round led nowhere, and what a person can do about it who knows more.
+func (s *Service) explainWait(v Decision) string {
 	switch {
-	case v.Silent:
-		return v.Why + "; only if none of them, nor any other broker of their cluster, will ever come: `" + s.deps.Command(v.Tell, true) + "`"
-	case v.Tell != "":
+	case v.Unreachable:
+		return v.Why + "; only if none of them, nor any other broker of their cluster, will ever come: `" + s.deps.Command(v.InitAt, true) + "`"
+	case v.InitAt != "":
 		return v.Why + "; if there is none to join, have this broker found one with `" + s.deps.Command(s.cfg.RPC, false) + "`"
 	}
 	return v.Why
@@ -309,14 +309,14 @@ func (s *Service) setWaits(why string) {
 	s.waits = why
 }
 
-func (s *Service) setSettling(on bool) {
+func (s *Service) setDiscovering(on bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.settling = on
+	s.discovering = on
 }
 
-// round asks, once more before a founding, and does what follows. A command to found alone lives for one round.
-func (s *Service) round(ctx context.Context, order *initOrder) (out Outcome, v Verdict, err error) {
+// runRound asks, once more before a founding, and does what follows. A command to found alone lives for one round.
+func (s *Service) runRound(ctx context.Context, order *initRequest) (out Outcome, v Decision, err error) {
 	if order != nil {
 		s.setInit(order) // known to others before they are asked
 		defer func() {
@@ -324,32 +324,32 @@ func (s *Service) round(ctx context.Context, order *initOrder) (out Outcome, v V
 			order.done <- initResult(out, v, err)
 		}()
 	}
-	if len(s.recorded) > 0 && time.Since(s.looked) > lookEvery {
-		s.look(ctx)
+	if len(s.bucketClusters) > 0 && time.Since(s.bucketReadAt) > bucketInterval {
+		s.readBucket(ctx)
 	}
-	for before, n := []Answer(nil), 0; ; n++ {
-		answers := s.askAll(ctx)
+	for before, n := []Response(nil), 0; ; n++ {
+		answers := s.queryPeers(ctx)
 		if ctx.Err() != nil {
-			return out, Verdict{Why: "stopping"}, nil
+			return out, Decision{Why: "stopping"}, nil
 		}
-		self := s.standing()
+		self := s.localState()
 		self.BucketFault = s.bucketFault
-		if v = Decide(self, before, answers); v.Do != Again {
+		if v = Decide(self, before, answers); v.Do != Confirm {
 			break
 		}
-		if n == maxAgain {
-			v = wait("other brokers answer each time at the same addresses: name each broker by itself in join")
+		if n == maxConfirmRounds {
+			v = waitBecause("other brokers answer each time at the same addresses: name each broker by itself in join")
 			break
 		}
 		if order == nil || s.bucketFault == "" { // an operator does not wait for another timeout
-			s.look(ctx)
+			s.readBucket(ctx)
 		}
 		before = answers
 	}
 	switch v.Do {
-	case Found:
-		out.Cluster, err = s.deps.Marker.Found()
-		out.Founded, out.Beside = true, s.recorded
+	case Bootstrap:
+		out.Cluster, err = s.deps.Marker.Bootstrap()
+		out.Bootstrapped, out.OtherClusters = true, s.bucketClusters
 		if err == nil {
 			s.log.InfoContext(ctx, "founding a cluster", "cluster", out.Cluster.String())
 		}
@@ -357,19 +357,19 @@ func (s *Service) round(ctx context.Context, order *initOrder) (out Outcome, v V
 		if order != nil {
 			return out, v, nil // it is joined in the next round; the order ends refused
 		}
-		out, v.Why, err = s.join(ctx, v)
+		out, v.Why, err = s.joinCluster(ctx, v)
 	}
 	return out, v, err
 }
 
-// look reads the clusters that use the bucket. After a failure the previous
+// readBucket reads the clusters that use the bucket. After a failure the previous
 // result is kept, and only an operator can bootstrap a cluster.
-func (s *Service) look(ctx context.Context) {
-	if s.deps.Recorded == nil {
+func (s *Service) readBucket(ctx context.Context) {
+	if s.deps.ListBucketClusters == nil {
 		return
 	}
-	found, err := s.deps.Recorded(ctx)
-	s.looked = time.Now()
+	found, err := s.deps.ListBucketClusters(ctx)
+	s.bucketReadAt = time.Now()
 	brokers := 0
 	for _, r := range found {
 		brokers += len(r.Brokers)
@@ -379,7 +379,7 @@ func (s *Service) look(ctx context.Context) {
 	}
 	switch {
 	case err == nil:
-		s.recorded = found
+		s.bucketClusters = found
 		s.bucketFault = ""
 	case ctx.Err() == nil && s.bucketFault == "": // the first error only: later ones differ in request ids
 		s.bucketFault = err.Error()
@@ -387,40 +387,40 @@ func (s *Service) look(ctx context.Context) {
 	}
 }
 
-func initResult(out Outcome, v Verdict, err error) initEnd {
+func initResult(out Outcome, v Decision, err error) initResponse {
 	switch {
 	case err != nil:
-	case out.Founded:
-		return initEnd{cluster: out.Cluster}
+	case out.Bootstrapped:
+		return initResponse{cluster: out.Cluster}
 	case v.Do == Join:
 		err = fmt.Errorf("cluster %s is there already, at %s; this broker joins it: %w", v.Cluster, v.At[0], storage.ErrConflict)
-	case v.Silent:
+	case v.Unreachable:
 		err = fmt.Errorf("no cluster is founded: %s; only if none of them, nor any other broker of their cluster, will ever come: --ignore-unreachable: %w",
 			v.Why, storage.ErrConflict)
 	default:
 		err = fmt.Errorf("no cluster is founded: %s: %w", v.Why, storage.ErrConflict)
 	}
-	return initEnd{err: err}
+	return initResponse{err: err}
 }
 
-func (s *Service) setInit(o *initOrder) {
+func (s *Service) setInit(o *initRequest) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.init = o
 }
 
-// askAll asks the list, the seeds and whom the bucket names at once, and returns when all have answered or their time is over.
-func (s *Service) askAll(ctx context.Context) []Answer {
-	answers := []Answer{} // not nil: this is a round
+// queryPeers asks the list, the seeds and whom the bucket names at once, and returns when all have answered or their time is over.
+func (s *Service) queryPeers(ctx context.Context) []Response {
+	answers := []Response{} // not nil: this is a round
 	ask := func(address string, of storage.ClusterID) {
-		if !slices.ContainsFunc(answers, func(a Answer) bool { return a.Asked == address }) {
-			answers = append(answers, Answer{Asked: address, Of: of})
+		if !slices.ContainsFunc(answers, func(a Response) bool { return a.Asked == address }) {
+			answers = append(answers, Response{Asked: address, Of: of})
 		}
 	}
 	for _, a := range slices.Concat(s.list, s.cfg.Seeds) {
 		ask(a, storage.ClusterID{})
 	}
-	for _, r := range s.recorded {
+	for _, r := range s.bucketClusters {
 		for _, a := range r.Brokers {
 			if a != s.cfg.RPC {
 				ask(a, r.Cluster)
@@ -430,15 +430,15 @@ func (s *Service) askAll(ctx context.Context) []Answer {
 	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()
 	var group errgroup.Group
-	alone := s.standing().Order.Alone
+	alone := s.localState().Intent.Alone
 	for i, a := range answers {
 		if a.Asked == s.cfg.RPC && len(s.list) == 1 { // a list of one has nobody to mistake for another
-			answers[i] = AnswerOf(a.Asked, s.standing())
+			answers[i] = ResponseOf(a.Asked, s.localState())
 			continue
 		}
 		group.Go(func() error {
-			shared := alone && a.Of.IsZero() && !slices.Contains(s.list, a.Asked) && s.shared(ctx, a.Asked)
-			answers[i] = s.hello(ctx, a.Asked)
+			shared := alone && a.Of.IsZero() && !slices.Contains(s.list, a.Asked) && s.resolvesToMany(ctx, a.Asked)
+			answers[i] = s.queryPeer(ctx, a.Asked)
 			answers[i].Of, answers[i].Shared = a.Of, shared
 			return nil
 		})
@@ -447,8 +447,8 @@ func (s *Service) askAll(ctx context.Context) []Answer {
 	return answers
 }
 
-// shared reports whether the host of an address is a name of several, as that of a service may be. A host may have one address of each kind.
-func (s *Service) shared(ctx context.Context, address string) bool {
+// resolvesToMany reports whether the host of an address is a name of several, as that of a service may be. A host may have one address of each kind.
+func (s *Service) resolvesToMany(ctx context.Context, address string) bool {
 	host, _, err := net.SplitHostPort(address)
 	if err != nil || net.ParseIP(host) != nil {
 		return false
@@ -466,22 +466,22 @@ func (s *Service) shared(ctx context.Context, address string) bool {
 	return v4 > 1 || len(found)-v4 > 1
 }
 
-func (s *Service) hello(ctx context.Context, address string) Answer {
+func (s *Service) queryPeer(ctx context.Context, address string) Response {
 	res, err := intrav1connect.NewClusterServiceClient(s.deps.Dial(address)).Hello(ctx, &intrav1.HelloRequest{
 		Broker: uint64(s.cfg.Self), RpcAddress: s.cfg.RPC,
 	})
 	if err != nil {
 		s.log.DebugContext(ctx, "no answer", "address", address, "error", err)
-		return Answer{Asked: address}
+		return Response{Asked: address}
 	}
-	a := Answer{
+	a := Response{
 		Asked: address, Reached: true, Broker: storage.BrokerID(res.GetBroker()), Address: res.GetRpcAddress(), Wants: res.GetWantsFounding(), List: res.GetFoundingList(),
 		Joining: res.GetJoining(),
 	}
 	var ok bool
 	if a.Cluster, ok = clusterOf(res.GetClusterId()); !ok || a.Broker == 0 || len(a.List) > maxList {
 		s.log.WarnContext(ctx, "an answer makes no sense; it is taken as none", "address", address)
-		return Answer{Asked: address}
+		return Response{Asked: address}
 	}
 	return a
 }
@@ -495,8 +495,8 @@ func clusterOf(b []byte) (c storage.ClusterID, ok bool) {
 	return c, true
 }
 
-// join asks the brokers of a cluster, one after the other, to be admitted.
-func (s *Service) join(ctx context.Context, v Verdict) (out Outcome, why string, err error) {
+// joinCluster asks the brokers of a cluster, one after the other, to be admitted.
+func (s *Service) joinCluster(ctx context.Context, v Decision) (out Outcome, why string, err error) {
 	s.setJoining(true)
 	defer s.setJoining(false) // after the marker is written, or when the call is over and its answer lost
 	for _, address := range v.At {

@@ -37,8 +37,8 @@ func (m *memMarker) Cluster() storage.ClusterID {
 	return m.cluster
 }
 
-func (m *memMarker) Found() (storage.ClusterID, error) { return m.set(storage.ClusterID{m.next}) }
-func (m *memMarker) Join(c storage.ClusterID) error    { _, err := m.set(c); return err }
+func (m *memMarker) Bootstrap() (storage.ClusterID, error) { return m.set(storage.ClusterID{m.next}) }
+func (m *memMarker) Join(c storage.ClusterID) error        { _, err := m.set(c); return err }
 
 func (m *memMarker) set(c storage.ClusterID) (storage.ClusterID, error) {
 	m.mu.Lock()
@@ -53,19 +53,19 @@ func (m *memMarker) set(c storage.ClusterID) (storage.ClusterID, error) {
 // members is an Admitter in memory.
 type members struct {
 	mu    sync.Mutex
-	came  map[storage.BrokerID]Newcomer
+	came  map[storage.BrokerID]Applicant
 	fail  error
 	known []Known
 }
 
-func (m *members) Admit(_ context.Context, n Newcomer) (Admission, error) {
+func (m *members) Admit(_ context.Context, n Applicant) (Admission, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.fail != nil {
 		return Admission{}, m.fail
 	}
 	if m.came == nil {
-		m.came = map[storage.BrokerID]Newcomer{}
+		m.came = map[storage.BrokerID]Applicant{}
 	}
 	m.came[n.Broker] = n
 	return Admission{Known: m.known}, nil
@@ -145,7 +145,7 @@ type settled struct {
 func (p *peer) settle(ctx context.Context) <-chan settled {
 	ch := make(chan settled, 1)
 	go func() {
-		out, err := p.Settle(ctx)
+		out, err := p.Discover(ctx)
 		ch <- settled{out, err}
 	}()
 	return ch
@@ -169,13 +169,13 @@ func TestThreeFoundOne(t *testing.T) {
 		p := newPeer(t, storage.BrokerID(i+1), Config{
 			RPC: list[i], Raft: "raft", Gossip: fmt.Sprint("gossip-", i), Attributes: map[string]string{"zone": "a"}, List: []string{list[2], list[0], list[1]},
 		}, &memMarker{next: byte(i + 1)})
-		p.Admits(admitted)
+		p.SetAdmitter(admitted)
 		peers = append(peers, p)
 		ends = append(ends, p.settle(ctx))
 	}
 	for i, end := range ends {
 		got := <-end
-		if got.err != nil || got.out.Cluster != (storage.ClusterID{1}) || got.out.Founded != (i == 2) {
+		if got.err != nil || got.out.Cluster != (storage.ClusterID{1}) || got.out.Bootstrapped != (i == 2) {
 			t.Fatalf("broker %s: %+v", peers[i].cfg.Self, got)
 		}
 		if i < 2 && (len(got.out.Known) != 1 || got.out.Known[0] != (Known{1, list[0], "r", "g"})) {
@@ -189,13 +189,13 @@ func TestThreeFoundOne(t *testing.T) {
 		t.Fatalf("gossip addresses %v", got)
 	}
 	// Again, at once, from the marker.
-	if out, err := peers[0].Settle(ctx); err != nil || out.Cluster != (storage.ClusterID{1}) || out.Founded {
+	if out, err := peers[0].Discover(ctx); err != nil || out.Cluster != (storage.ClusterID{1}) || out.Bootstrapped {
 		t.Fatalf("settled again: %+v, %v", out, err)
 	}
 	// The founder comes back without its disk: it joins what the others keep.
 	peers[2].stop()
 	p := newPeer(t, 9, Config{RPC: list[0], List: list}, &memMarker{next: 9})
-	if got := <-p.settle(ctx); got.err != nil || got.out.Cluster != (storage.ClusterID{1}) || got.out.Founded {
+	if got := <-p.settle(ctx); got.err != nil || got.out.Cluster != (storage.ClusterID{1}) || got.out.Bootstrapped {
 		t.Fatalf("the wiped founder: %+v", got)
 	}
 }
@@ -235,7 +235,7 @@ func TestWhoHasNoOrderJoins(t *testing.T) {
 		t.Fatal(err)
 	}
 	deny := &deniesOnce{tried: make(chan struct{}, 1)}
-	seed.Admits(deny)
+	seed.SetAdmitter(deny)
 	select {
 	case <-deny.tried:
 	case <-ctx.Done():
@@ -246,15 +246,15 @@ func TestWhoHasNoOrderJoins(t *testing.T) {
 		t.Fatalf("settled though it was not admitted: %+v", got)
 	default:
 	}
-	seed.Admits(&members{})
-	if got := <-end; got.err != nil || got.out.Cluster != (storage.ClusterID{7}) || got.out.Founded {
+	seed.SetAdmitter(&members{})
+	if got := <-end; got.err != nil || got.out.Cluster != (storage.ClusterID{7}) || got.out.Bootstrapped {
 		t.Fatalf("%+v", got)
 	}
 }
 
 type deniesOnce struct{ tried chan struct{} }
 
-func (d *deniesOnce) Admit(context.Context, Newcomer) (Admission, error) {
+func (d *deniesOnce) Admit(context.Context, Applicant) (Admission, error) {
 	select {
 	case d.tried <- struct{}{}:
 	default:
@@ -266,7 +266,7 @@ func TestRefusedForGood(t *testing.T) {
 	at := addresses(t, 2)
 	seed := newPeer(t, 1, Config{RPC: at[0]}, &memMarker{cluster: storage.ClusterID{7}})
 	for _, cause := range []error{storage.ErrFolderRefused, storage.ErrNewerFormat, storage.ErrInvalid} {
-		seed.Admits(&members{fail: fmt.Errorf("broker 2 was removed: %w", cause)})
+		seed.SetAdmitter(&members{fail: fmt.Errorf("broker 2 was removed: %w", cause)})
 		p := newPeer(t, 2, Config{RPC: at[1], Seeds: at[:1]}, &memMarker{})
 		got := <-p.settle(within(t, 10*time.Second))
 		if !errors.Is(got.err, storage.ErrFolderRefused) || !strings.Contains(got.err.Error(), "broker 2 was removed") || !p.marker.Cluster().IsZero() {
@@ -274,7 +274,7 @@ func TestRefusedForGood(t *testing.T) {
 		}
 		p.stop()
 	}
-	seed.Admits(&members{})
+	seed.SetAdmitter(&members{})
 	broken := newPeer(t, 2, Config{RPC: at[1], Seeds: at[:1]}, &memMarker{fail: storage.ErrStorageFailed})
 	if got := <-broken.settle(within(t, 10*time.Second)); !errors.Is(got.err, storage.ErrStorageFailed) {
 		t.Fatalf("a marker that can't be written: %+v", got)
@@ -315,14 +315,14 @@ func TestInit(t *testing.T) {
 	if err != nil || res.GetClusterId()[0] != 1 {
 		t.Fatalf("%v, %v", res, err)
 	}
-	if got := <-end; got.err != nil || !got.out.Founded || got.out.Cluster != (storage.ClusterID{1}) {
+	if got := <-end; got.err != nil || !got.out.Bootstrapped || got.out.Cluster != (storage.ClusterID{1}) {
 		t.Fatalf("%+v", got)
 	}
 	refused(p, true, "belongs to cluster 01")
-	p.Admits(&members{})
+	p.SetAdmitter(&members{})
 	late := newPeer(t, 3, Config{RPC: at[3], Seeds: at[:1]}, &memMarker{next: 3})
 	end = late.settle(ctx)
-	if got := <-end; got.err != nil || got.out.Founded || got.out.Cluster != (storage.ClusterID{1}) {
+	if got := <-end; got.err != nil || got.out.Bootstrapped || got.out.Cluster != (storage.ClusterID{1}) {
 		t.Fatalf("%+v", got)
 	}
 }
@@ -353,7 +353,7 @@ func TestListGoesOnWithoutTheDead(t *testing.T) {
 	var ends []<-chan settled
 	for i := range 2 {
 		p := newPeer(t, storage.BrokerID(i+1), Config{RPC: list[i], List: list}, &memMarker{next: byte(i + 1)})
-		p.Admits(&members{})
+		p.SetAdmitter(&members{})
 		peers, ends = append(peers, p), append(ends, p.settle(ctx))
 	}
 	for _, p := range peers {
@@ -373,7 +373,7 @@ func TestListGoesOnWithoutTheDead(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i, end := range ends {
-		if got := <-end; got.err != nil || got.out.Cluster != (storage.ClusterID{1}) || got.out.Founded != (i == 0) {
+		if got := <-end; got.err != nil || got.out.Cluster != (storage.ClusterID{1}) || got.out.Bootstrapped != (i == 0) {
 			t.Fatalf("broker %d: %+v", i+1, got)
 		}
 	}
@@ -391,8 +391,8 @@ func TestFounderWithoutItsDisk(t *testing.T) {
 	for strings.Contains(p.Waits(), at[1]) && ctx.Err() == nil { // until that has answered
 		p.until(ctx, t, "no answer from "+at[2])
 	}
-	newPeer(t, 3, Config{RPC: at[2]}, &memMarker{cluster: storage.ClusterID{7}}).Admits(&members{})
-	if got := <-end; got.err != nil || got.out.Cluster != (storage.ClusterID{7}) || got.out.Founded || got.out.At != at[2] {
+	newPeer(t, 3, Config{RPC: at[2]}, &memMarker{cluster: storage.ClusterID{7}}).SetAdmitter(&members{})
+	if got := <-end; got.err != nil || got.out.Cluster != (storage.ClusterID{7}) || got.out.Bootstrapped || got.out.At != at[2] {
 		t.Fatalf("%+v", got)
 	}
 }
@@ -414,7 +414,7 @@ func TestOneNameForAll(t *testing.T) {
 	}
 	end := p.settle(ctx)
 	p.until(ctx, t, "every host that is called "+name, command(at[0], true))
-	other.Admits(&members{})
+	other.SetAdmitter(&members{})
 	if err := other.marker.Join(storage.ClusterID{7}); err != nil {
 		t.Fatal(err)
 	}
@@ -429,33 +429,33 @@ func TestBucketNamesTheCluster(t *testing.T) {
 	at := addresses(t, 2)
 	ctx := within(t, 20*time.Second)
 	other := storage.ClusterID{7}
-	founder := func(found []Record) *peer {
+	founder := func(found []BucketCluster) *peer {
 		p := newPeer(t, 9, Config{RPC: at[0], Alone: true}, &memMarker{next: 9})
-		p.deps.Recorded = func(context.Context) ([]Record, error) { return found, nil }
+		p.deps.ListBucketClusters = func(context.Context) ([]BucketCluster, error) { return found, nil }
 		return p
 	}
-	for name, found := range map[string][]Record{
+	for name, found := range map[string][]BucketCluster{
 		"nothing": nil, "this broker alone": {{other, at[:1]}}, "an older build's cluster": {{Cluster: other}},
 	} {
 		p := founder(found)
-		if got := <-p.settle(ctx); got.err != nil || !got.out.Founded || len(got.out.Beside) != len(found) {
+		if got := <-p.settle(ctx); got.err != nil || !got.out.Bootstrapped || len(got.out.OtherClusters) != len(found) {
 			t.Errorf("%s: %+v", name, got)
 		}
 		p.stop()
 	}
-	p := founder([]Record{{other, at}})
+	p := founder([]BucketCluster{{other, at}})
 	end := p.settle(ctx)
 	p.until(ctx, t, at[1]+" (of cluster "+other.String(), command(at[0], true))
-	newPeer(t, 2, Config{RPC: at[1]}, &memMarker{cluster: other}).Admits(&members{})
-	if got := <-end; got.err != nil || got.out.Cluster != other || got.out.Founded {
+	newPeer(t, 2, Config{RPC: at[1]}, &memMarker{cluster: other}).SetAdmitter(&members{})
+	if got := <-end; got.err != nil || got.out.Cluster != other || got.out.Bootstrapped {
 		t.Errorf("%+v", got)
 	}
 	p.stop()
 
 	// Whom it waits for was recorded at another address meanwhile.
-	p = founder([]Record{{other, at[1:]}})
-	p.recorded = []Record{{other, addresses(t, 1)}}
-	if out, v, err := p.round(ctx, nil); err != nil || out.Cluster != other {
+	p = founder([]BucketCluster{{other, at[1:]}})
+	p.bucketClusters = []BucketCluster{{other, addresses(t, 1)}}
+	if out, v, err := p.runRound(ctx, nil); err != nil || out.Cluster != other {
 		t.Errorf("%+v, %+v, %v", out, v, err)
 	}
 }
@@ -463,21 +463,21 @@ func TestBucketNamesTheCluster(t *testing.T) {
 // TestBootstrapWaitsForBucket: only the bucket's return or an operator ends the wait.
 func TestBootstrapWaitsForBucket(t *testing.T) {
 	inv.Covers(t, "INV-M11")
-	for _, order := range []*initOrder{nil, {done: make(chan initEnd, 1)}} {
+	for _, order := range []*initRequest{nil, {done: make(chan initResponse, 1)}} {
 		at := addresses(t, 1)[0]
 		p := newPeer(t, 9, Config{RPC: at, Alone: true}, &memMarker{next: 9})
 		fault := storage.ErrUnavailable
-		p.deps.Recorded = func(context.Context) ([]Record, error) { return nil, fault }
+		p.deps.ListBucketClusters = func(context.Context) ([]BucketCluster, error) { return nil, fault }
 		for range 2 {
-			out, v, err := p.round(t.Context(), nil)
-			if err != nil || out.Founded || !strings.Contains(p.explain(v), command(at, false)) {
+			out, v, err := p.runRound(t.Context(), nil)
+			if err != nil || out.Bootstrapped || !strings.Contains(p.explainWait(v), command(at, false)) {
 				t.Fatalf("with an unreachable bucket: %+v, %+v, %v", out, v, err)
 			}
 		}
 		if order == nil {
 			fault = nil
 		}
-		if out, v, err := p.round(t.Context(), order); err != nil || !out.Founded {
+		if out, v, err := p.runRound(t.Context(), order); err != nil || !out.Bootstrapped {
 			t.Errorf("manual %v: %+v, %v", order != nil, v, err)
 		}
 	}
@@ -489,19 +489,19 @@ func TestInitMeetsACluster(t *testing.T) {
 	at := addresses(t, 2)
 	newPeer(t, 1, Config{RPC: at[0]}, &memMarker{cluster: storage.ClusterID{7}})
 	p := newPeer(t, 2, Config{RPC: at[1], Seeds: at[:1]}, &memMarker{next: 2})
-	o := &initOrder{done: make(chan initEnd, 1)}
-	out, _, err := p.round(within(t, 10*time.Second), o)
+	o := &initRequest{done: make(chan initResponse, 1)}
+	out, _, err := p.runRound(within(t, 10*time.Second), o)
 	if end := <-o.done; err != nil || !out.Cluster.IsZero() || !errors.Is(end.err, storage.ErrConflict) || !strings.Contains(end.err.Error(), "is there already, at "+at[0]) {
 		t.Fatalf("%+v, %v, %+v", out, err, end)
 	}
-	if st := p.standing(); st.Order.wants() {
+	if st := p.localState(); st.Intent.wantsBootstrap() {
 		t.Fatalf("the order outlived its round: %+v", st)
 	}
 }
 
 func TestSeedsOfTwoClusters(t *testing.T) {
-	self := Standing{Broker: 1, Address: "a:1", Order: Order{Alone: true}}
-	v := Decide(self, nil, []Answer{
+	self := LocalState{Broker: 1, Address: "a:1", Intent: Intent{Alone: true}}
+	v := Decide(self, nil, []Response{
 		{Asked: "b:1", Reached: true, Broker: 2, Cluster: storage.ClusterID{1}}, {Asked: "c:1", Reached: true, Broker: 3, Cluster: storage.ClusterID{2}},
 	})
 	if v.Do != Wait || !strings.Contains(v.Why, "name brokers of one cluster") {
@@ -513,25 +513,25 @@ func TestSeedsOfTwoClusters(t *testing.T) {
 func TestListsThatCannotFound(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	list := []string{"a:1", "b:1"}
-	self := Standing{Broker: 1, Address: "a:1", Order: Order{List: list}}
-	mine := AnswerOf("a:1", self)
-	free := Answer{Asked: "b:1", Reached: true, Broker: 2, Wants: true, List: list}
-	if v := Decide(self, []Answer{mine, free}, []Answer{mine, free}); v.Do != Found {
+	self := LocalState{Broker: 1, Address: "a:1", Intent: Intent{List: list}}
+	mine := ResponseOf("a:1", self)
+	free := Response{Asked: "b:1", Reached: true, Broker: 2, Wants: true, List: list}
+	if v := Decide(self, []Response{mine, free}, []Response{mine, free}); v.Do != Bootstrap {
 		t.Fatalf("all is well, and it does not found: %+v", v)
 	}
-	change := func(f func(*Answer)) []Answer {
+	change := func(f func(*Response)) []Response {
 		a := free
 		f(&a)
-		return []Answer{mine, a}
+		return []Response{mine, a}
 	}
 	stranger := mine
 	stranger.Broker = 5
-	for why, answers := range map[string][]Answer{
+	for why, answers := range map[string][]Response{
 		"no answer from b:1":                     {mine},
-		"is about to join":                       change(func(a *Answer) { a.Joining = true }),
-		"another founding list: none":            change(func(a *Answer) { a.List = nil }),
-		"another founding list: b:1, c:1":        change(func(a *Answer) { a.List = []string{"b:1", "c:1"} }),
-		"are one broker":                         change(func(a *Answer) { a.Broker = 1 }),
+		"is about to join":                       change(func(a *Response) { a.Joining = true }),
+		"another founding list: none":            change(func(a *Response) { a.List = nil }),
+		"another founding list: b:1, c:1":        change(func(a *Response) { a.List = []string{"b:1", "c:1"} }),
+		"are one broker":                         change(func(a *Response) { a.Broker = 1 }),
 		"answers at this one's address":          {stranger, free},
 		"no answer from s:1":                     {mine, free, {Asked: "s:1"}},
 		"s:1 has an order to found":              {mine, free, {Asked: "s:1", Reached: true, Broker: 9, Wants: true}},
@@ -539,8 +539,8 @@ func TestListsThatCannotFound(t *testing.T) {
 	} {
 		from := self
 		if answers == nil {
-			from = Standing{Broker: 2, Address: "b:1", Order: Order{List: list}}
-			answers = []Answer{mine, free}
+			from = LocalState{Broker: 2, Address: "b:1", Intent: Intent{List: list}}
+			answers = []Response{mine, free}
 		}
 		if v := Decide(from, answers, answers); v.Do != Wait || !strings.Contains(v.Why, why) {
 			t.Errorf("want %q: %+v", why, v)
@@ -561,7 +561,7 @@ func TestNewcomersAreBounded(t *testing.T) {
 	at := addresses(t, 1)
 	p := newPeer(t, 1, Config{RPC: at[0]}, &memMarker{cluster: storage.ClusterID{1}})
 	came := &members{}
-	p.Admits(came)
+	p.SetAdmitter(came)
 	many := map[string]string{}
 	for i := range maxAttributes + 1 {
 		many[fmt.Sprint(i)] = "x"

@@ -13,14 +13,14 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Admits answers Join from now on. Before that, and on a broker of no cluster, Join is refused for the time being.
-func (s *Service) Admits(a Admitter) {
+// SetAdmitter answers Join from now on. Before that, and on a broker of no cluster, Join is refused for the time being.
+func (s *Service) SetAdmitter(a Admitter) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.admitter = a
 }
 
-func (s *Service) admits() Admitter {
+func (s *Service) getAdmitter() Admitter {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.admitter
@@ -28,7 +28,7 @@ func (s *Service) admits() Admitter {
 
 // Hello says who listens here.
 func (s *Service) Hello(ctx context.Context, req *intrav1.HelloRequest) (*intrav1.HelloResponse, error) {
-	a := AnswerOf("", s.standing())
+	a := ResponseOf("", s.localState())
 	s.log.DebugContext(ctx, "asked who this is", "broker", storage.BrokerID(req.GetBroker()).String(), "rpc", req.GetRpcAddress()[:min(len(req.GetRpcAddress()), maxAddress)])
 	res := &intrav1.HelloResponse{
 		Broker: uint64(a.Broker), RpcAddress: s.cfg.RPC, GossipAddress: s.cfg.Gossip, WantsFounding: a.Wants, FoundingList: a.List,
@@ -37,7 +37,7 @@ func (s *Service) Hello(ctx context.Context, req *intrav1.HelloRequest) (*intrav
 	if !a.Cluster.IsZero() {
 		res.ClusterId = a.Cluster[:]
 	}
-	if s.admits() != nil { // the cluster has let this start in
+	if s.getAdmitter() != nil { // the cluster has let this start in
 		res.Start = s.cfg.Start[:]
 	}
 	if s.deps.State != nil {
@@ -48,7 +48,7 @@ func (s *Service) Hello(ctx context.Context, req *intrav1.HelloRequest) (*intrav
 
 // Join admits a new broker. Errors: storage.ErrUnavailable, storage.ErrInvalid, those of the Admitter that are temporary.
 func (s *Service) Join(ctx context.Context, req *intrav1.JoinRequest) (*intrav1.JoinResponse, error) {
-	cluster, admitter := s.deps.Marker.Cluster(), s.admits()
+	cluster, admitter := s.deps.Marker.Cluster(), s.getAdmitter()
 	if cluster.IsZero() || admitter == nil {
 		return nil, fmt.Errorf("broker %s admits nobody yet: %w", s.cfg.Self, storage.ErrUnavailable)
 	}
@@ -60,7 +60,7 @@ func (s *Service) Join(ctx context.Context, req *intrav1.JoinRequest) (*intrav1.
 			return nil, fmt.Errorf("an address of more than %d bytes: %w", maxAddress, storage.ErrTooLarge)
 		}
 	}
-	n := Newcomer{
+	n := Applicant{
 		Broker: storage.BrokerID(req.GetBroker()), Level: storage.Level(req.GetLevel()), RPC: req.GetRpcAddress(), Raft: req.GetRaftAddress(),
 		API: req.GetApiAddress(), Gossip: req.GetGossipAddress(), Attributes: req.GetAttributes(),
 	}
@@ -96,12 +96,12 @@ func (s *Service) Init(ctx context.Context, req *intrav1.InitRequest) (*intrav1.
 		return nil, fmt.Errorf("this broker belongs to cluster %s: %w", c, storage.ErrConflict)
 	}
 	s.mu.Lock()
-	settling := s.settling
+	settling := s.discovering
 	s.mu.Unlock()
 	if !settling {
 		return nil, fmt.Errorf("this broker is not looking for a cluster now: %w", storage.ErrUnavailable)
 	}
-	o := initOrder{ignoreUnreachable: req.GetIgnoreUnreachable(), done: make(chan initEnd, 1)}
+	o := initRequest{ignoreUnreachable: req.GetIgnoreUnreachable(), done: make(chan initResponse, 1)}
 	select {
 	case s.ask <- o:
 	case <-ctx.Done():

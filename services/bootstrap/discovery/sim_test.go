@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// The simulation runs Decide and AnswerOf, the code that brokers run, on up to five brokers whose questions and answers travel apart, are
+// The simulation runs Decide and ResponseOf, the code that brokers run, on up to five brokers whose questions and answers travel apart, are
 // late or lost, and whose processes stop at any instant. A broker's disk holds its cluster; all else is gone with the process. Disks are
 // wiped too, where all brokers are asked: by the list, as seeds, or because the bucket names them. What must never be: two clusters on the disks.
 
@@ -92,11 +92,11 @@ func simCluster(c uint8) (id storage.ClusterID) {
 	return id
 }
 
-func (s *setting) standing(w *world, i int) Standing {
+func (s *setting) standing(w *world, i int) LocalState {
 	b := &w.brokers[i]
-	return Standing{
+	return LocalState{
 		Broker: storage.BrokerID(b.id), Address: simAddress(i), Cluster: simCluster(b.disk), Joining: b.joinStage != idle,
-		Order: Order{List: s.list(i), Alone: b.order || s.alone[i], IgnoreUnreachable: b.order && s.gone},
+		Intent: Intent{List: s.list(i), Alone: b.order || s.alone[i], IgnoreUnreachable: b.order && s.gone},
 	}
 }
 
@@ -219,7 +219,7 @@ func (s *setting) begin(w *world, i int) {
 
 // answer is what j answers now.
 func (s *setting) answer(w *world, j int) question {
-	a := AnswerOf("", s.standing(w, j))
+	a := ResponseOf("", s.standing(w, j))
 	q := question{stage: answering, cluster: a.Cluster[0], broker: uint8(a.Broker)}
 	for bit, on := range []bool{a.Wants, a.Joining, len(a.List) > 0} {
 		if on {
@@ -230,12 +230,12 @@ func (s *setting) answer(w *world, j int) question {
 }
 
 // answers are what i has heard in its round.
-func (s *setting) answers(w *world, i int) (answers []Answer) {
+func (s *setting) answers(w *world, i int) (answers []Response) {
 	if len(s.lists[i]) > 0 {
-		answers = append(answers, AnswerOf(simAddress(i), s.standing(w, i)))
+		answers = append(answers, ResponseOf(simAddress(i), s.standing(w, i)))
 	}
 	for _, j := range s.whom(w, i) {
-		a := Answer{Asked: simAddress(j)}
+		a := Response{Asked: simAddress(j)}
 		if q := w.brokers[i].asks[j]; q.stage == answered {
 			a.Reached, a.Address, a.Broker, a.Cluster = true, simAddress(j), storage.BrokerID(q.broker), simCluster(q.cluster)
 			a.Wants, a.Joining = q.flags&1 != 0, q.flags&2 != 0
@@ -252,15 +252,15 @@ func (s *setting) answers(w *world, i int) (answers []Answer) {
 }
 
 // before are the answers of i's round before, as far as Decide looks at them.
-func (s *setting) before(w *world, i int) []Answer {
+func (s *setting) before(w *world, i int) []Response {
 	b := &w.brokers[i]
 	if !b.again {
 		return nil
 	}
-	answers := []Answer{{Asked: simAddress(i), Reached: true, Broker: storage.BrokerID(b.id)}}
+	answers := []Response{{Asked: simAddress(i), Reached: true, Broker: storage.BrokerID(b.id)}}
 	for j, id := range b.seen[:s.n] {
 		if j != i {
-			answers = append(answers, Answer{Asked: simAddress(j), Reached: id > 0, Broker: storage.BrokerID(id)})
+			answers = append(answers, Response{Asked: simAddress(j), Reached: id > 0, Broker: storage.BrokerID(id)})
 		}
 	}
 	return answers
@@ -272,7 +272,7 @@ func (s *setting) decide(w world, i int) (event, world) {
 	answers := s.answers(&w, i)
 	v := Decide(s.standing(&w, i), s.before(&w, i), answers)
 	b.again, b.seen = false, [simMax]uint8{}
-	if v.Do == Again {
+	if v.Do == Confirm {
 		for _, a := range answers {
 			for j := range s.n {
 				if j != i && simAddress(j) == a.Asked {
@@ -294,7 +294,7 @@ func (s *setting) decide(w world, i int) (event, world) {
 		b.asks = [simMax]question{}
 	}
 	switch v.Do {
-	case Found:
+	case Bootstrap:
 		w.clusters++
 		s.belong(&w, i, w.clusters)
 		return event{i, "founds cluster", int(w.clusters)}, w

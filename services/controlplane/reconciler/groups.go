@@ -18,15 +18,15 @@ type groups struct {
 }
 
 type groupView struct {
-	dirty   bool // members must be asked for
-	members voters.Members
-	waits   string
-	since   time.Time // of the last change of members or leader
-	changed time.Time // when the present members were first seen
-	read    time.Time // when the members were asked for last
-	silent  time.Time // since when nobody tells them; zero: they are known
-	out     bool      // this broker's replica was taken out
-	shared  bool      // others have voted, too, since this broker's replica began to run
+	dirty           bool // members must be asked for
+	members         voters.Members
+	waits           string
+	since           time.Time // of the last change of members or leader
+	changed         time.Time // when the present members were first seen
+	read            time.Time // when the members were asked for last
+	unreadableSince time.Time // since when nobody tells them; zero: they are known
+	removed         bool      // this broker's replica was taken out
+	hadOtherVoters  bool      // others have voted, too, since this broker's replica began to run
 
 	// What a change waits for is looked at again after a pause that grows, or when root has changed.
 	asked time.Time
@@ -34,17 +34,17 @@ type groupView struct {
 	root  *root.State
 }
 
-// changed notes that a group may have other members or another leader.
-func (g *groups) changed(shard uint64) {
+// markDirty notes that a group may have other members or another leader.
+func (g *groups) markDirty(shard uint64) {
 	g.mu.Lock()
-	v := g.at(shard)
+	v := g.getOrCreate(shard)
 	v.dirty, v.since = true, time.Now()
 	g.mu.Unlock()
 	g.wake.Fire()
 }
 
-// at is the view of a group, made where there was none. The caller holds the lock.
-func (g *groups) at(shard uint64) *groupView {
+// getOrCreate is the view of a group, made where there was none. The caller holds the lock.
+func (g *groups) getOrCreate(shard uint64) *groupView {
 	if g.known == nil {
 		g.known = map[uint64]*groupView{}
 	}
@@ -54,8 +54,8 @@ func (g *groups) at(shard uint64) *groupView {
 	return g.known[shard]
 }
 
-// view is what is known of a group; false: its members must be asked for first.
-func (g *groups) view(shard uint64) (groupView, bool) {
+// getView is what is known of a group; false: its members must be asked for first.
+func (g *groups) getView(shard uint64) (groupView, bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	v := g.known[shard]
@@ -65,21 +65,21 @@ func (g *groups) view(shard uint64) (groupView, bool) {
 	return *v, !v.dirty
 }
 
-// asking notes that the members are about to be asked for: a change from here on makes them dirty again.
-func (g *groups) asking(shard uint64) {
+// clearDirty notes that the members are about to be asked for: a change from here on makes them dirty again.
+func (g *groups) clearDirty(shard uint64) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.at(shard).dirty = false
+	g.getOrCreate(shard).dirty = false
 }
 
-func (g *groups) update(shard uint64, f func(*groupView)) {
+func (g *groups) updateView(shard uint64, f func(*groupView)) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	f(g.at(shard))
+	f(g.getOrCreate(shard))
 }
 
-// all are the members of all groups, as far as they are known.
-func (g *groups) all() map[uint64]voters.Members {
+// listMembers are the members of all groups, as far as they are known.
+func (g *groups) listMembers() map[uint64]voters.Members {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	out := map[uint64]voters.Members{}

@@ -24,7 +24,7 @@ func (rc *Reconciler) HandOver(ctx context.Context) error {
 	for {
 		left := 0
 		for _, r := range rc.node.Replicas() {
-			if rc.own(r.Leader) && rc.handOver(ctx, r.Shard) {
+			if rc.isLocalReplica(r.Leader) && rc.transferLeadership(ctx, r.Shard) {
 				left++
 			}
 		}
@@ -42,9 +42,9 @@ func (rc *Reconciler) HandOver(ctx context.Context) error {
 	}
 }
 
-// handOver asks for the transfer of one group. False: there is nobody to take it.
-func (rc *Reconciler) handOver(ctx context.Context, shard uint64) bool {
-	v, fresh := rc.groups.view(shard)
+// transferLeadership asks for the transfer of one group. False: there is nobody to take it.
+func (rc *Reconciler) transferLeadership(ctx context.Context, shard uint64) bool {
+	v, fresh := rc.groups.getView(shard)
 	if !fresh {
 		var err error
 		if v.members, err = rc.node.Host().Membership(ctx, shard); err != nil {
@@ -57,7 +57,7 @@ func (rc *Reconciler) handOver(ctx context.Context, shard uint64) bool {
 	st := rc.node.CachedState()
 	for _, r := range v.members.Voters {
 		b, known := st.Broker(r.Broker)
-		if known && r.Broker != rc.cfg.Self && rc.alive(r.Broker) && b.State != root.BrokerDraining && (to.Broker == 0 || b.RegisterTime < since) {
+		if known && r.Broker != rc.cfg.Self && rc.isAlive(r.Broker) && b.State != root.BrokerDraining && (to.Broker == 0 || b.RegisterTime < since) {
 			to, since = r, b.RegisterTime
 		}
 	}
@@ -81,26 +81,26 @@ func (rc *Reconciler) planStepDown(shard uint64, v groupView) voters.Change {
 	to, ok := PreferredLeader(shard, v.members, st, rc.canLead)
 	if !ok { // it can call nobody, so all others look impaired from here
 		to, ok = PreferredLeader(shard, v.members, st, func(b storage.BrokerID) bool {
-			return b != rc.cfg.Self && rc.alive(b)
+			return b != rc.cfg.Self && rc.isAlive(b)
 		})
 	}
 	if !ok {
 		return voters.Change{}
 	}
-	rc.groups.update(shard, func(v *groupView) { v.since = time.Now() })
+	rc.groups.updateView(shard, func(v *groupView) { v.since = time.Now() })
 	return voters.Change{Kind: voters.Transfer, Replica: to}
 }
 
 func (rc *Reconciler) canLead(b storage.BrokerID) bool {
-	return rc.alive(b) && (rc.deps.Impaired == nil || !rc.deps.Impaired(b))
+	return rc.isAlive(b) && (rc.deps.Impaired == nil || !rc.deps.Impaired(b))
 }
 
-// balance moves the leadership of a group that has been left in peace for a while to the voter that should have it. If this broker sees fewer of the voters
+// planLeaderBalance moves the leadership of a group that has been left in peace for a while to the voter that should have it. If this broker sees fewer of the voters
 // than Raft needs to have come this far, its calls don't reach them: another one is to lead, one after the other until one sees more.
-func (rc *Reconciler) balance(shard uint64, v groupView, waits string) voters.Change {
+func (rc *Reconciler) planLeaderBalance(shard uint64, v groupView, waits string) voters.Change {
 	seen := 0
 	for _, r := range v.members.Voters {
-		if rc.alive(r.Broker) {
+		if rc.isAlive(r.Broker) {
 			seen++
 		}
 	}
@@ -118,7 +118,7 @@ func (rc *Reconciler) balance(shard uint64, v groupView, waits string) voters.Ch
 	if !ok || to.Broker == rc.cfg.Self {
 		return voters.Change{}
 	}
-	rc.groups.update(shard, func(v *groupView) { v.since = time.Now() }) // whether it works or not: once in a while
+	rc.groups.updateView(shard, func(v *groupView) { v.since = time.Now() }) // whether it works or not: once in a while
 	return voters.Change{Kind: voters.Transfer, Replica: to}
 }
 

@@ -21,10 +21,10 @@ import (
 const (
 	// stepPause is how long the loop waits after a step that failed.
 	stepPause = 100 * time.Millisecond
-	// lookEvery is how often it looks without being woken.
-	lookEvery = time.Second
-	// askPause is how long what a change waits for is left alone at most.
-	askPause = 5 * time.Second
+	// reconcileInterval is how often it looks without being woken.
+	reconcileInterval = time.Second
+	// maxProbeDelay is how long what a change waits for is left alone at most.
+	maxProbeDelay = 5 * time.Second
 	// readEvery is how often a broker makes sure that it is still a member of a group that another one leads.
 	readEvery = 30 * time.Second
 	// thirdVoterTimeout is how long two voters wait for a third before one of
@@ -32,9 +32,9 @@ const (
 	thirdVoterTimeout = 30 * time.Second
 )
 
-// keepMembers is the membership loop: for each group that this broker leads it makes one change after the other until all is as it
+// membershipLoop is the membership loop: for each group that this broker leads it makes one change after the other until all is as it
 // should be. It is level-triggered: every look begins from what is recorded and seen.
-func (rc *Reconciler) keepMembers(ctx context.Context) error {
+func (rc *Reconciler) membershipLoop(ctx context.Context) error {
 	rootChanged, done := rc.deps.RootChanged.Wait()
 	defer done()
 	woken, done := rc.groups.wake.Wait()
@@ -51,8 +51,8 @@ func (rc *Reconciler) keepMembers(ctx context.Context) error {
 		case <-woken:
 		case <-t.C:
 		}
-		again := rc.lookAtGroups(ctx)
-		wait := lookEvery
+		again := rc.reconcileGroups(ctx)
+		wait := reconcileInterval
 		if again {
 			wait = stepPause
 		}
@@ -60,8 +60,8 @@ func (rc *Reconciler) keepMembers(ctx context.Context) error {
 	}
 }
 
-// lookAtGroups makes the next step of each group, several groups at a time. True: something is to be tried again soon.
-func (rc *Reconciler) lookAtGroups(ctx context.Context) (again bool) {
+// reconcileGroups makes the next step of each group, several groups at a time. True: something is to be tried again soon.
+func (rc *Reconciler) reconcileGroups(ctx context.Context) (again bool) {
 	if rc.node.Boot() == 0 || rc.node.Err() != nil {
 		return false
 	}
@@ -72,7 +72,7 @@ func (rc *Reconciler) lookAtGroups(ctx context.Context) (again bool) {
 	g.SetLimit(4)
 	for _, r := range rc.node.Replicas() {
 		g.Go(func() error {
-			if !rc.lookAtGroup(ctx, r) {
+			if !rc.reconcileGroup(ctx, r) {
 				retry.Store(r.Shard, true)
 			}
 			return nil
@@ -94,39 +94,39 @@ func (rc *Reconciler) syncLeaders() {
 	}
 }
 
-// lookAtGroup brings what is known of a group up to date and, where this broker leads it, makes steps until there is none left.
+// reconcileGroup brings what is known of a group up to date and, where this broker leads it, makes steps until there is none left.
 // False: it did not get that far.
-func (rc *Reconciler) lookAtGroup(ctx context.Context, r raft.LocalReplica) bool {
+func (rc *Reconciler) reconcileGroup(ctx context.Context, r raft.LocalReplica) bool {
 	for ctx.Err() == nil {
-		v, fresh := rc.groups.view(r.Shard)
-		if !fresh || !rc.own(r.Leader) && time.Since(v.read) > readEvery {
+		v, fresh := rc.groups.getView(r.Shard)
+		if !fresh || !rc.isLocalReplica(r.Leader) && time.Since(v.read) > readEvery {
 			var ok bool
 			if v, ok = rc.readMembers(ctx, r); !ok {
 				return r.Leader == 0 // its next leader wakes us
 			}
 		}
 		self, member := v.members.Find(rc.cfg.Self)
-		if !rc.own(r.Leader) || !member {
-			rc.groups.update(r.Shard, func(v *groupView) { v.waits = "" })
+		if !rc.isLocalReplica(r.Leader) || !member {
+			rc.groups.updateView(r.Shard, func(v *groupView) { v.waits = "" })
 			return true
 		}
-		if v.shared && len(v.members.Voters) == 1 {
-			return rc.renew(ctx, r.Shard)
+		if v.hadOtherVoters && len(v.members.Voters) == 1 {
+			return rc.restartSoleVoter(ctx, r.Shard)
 		}
 		ch, waits := rc.planStepDown(r.Shard, v), ""
 		if ch.Kind == voters.None {
-			ch, waits = rc.next(ctx, r, self, v)
+			ch, waits = rc.planChange(ctx, r, self, v)
 		}
-		rc.groups.update(r.Shard, func(v *groupView) { v.waits = waits })
+		rc.groups.updateView(r.Shard, func(v *groupView) { v.waits = waits })
 		if ch.Kind == voters.None {
-			if ch = rc.balance(r.Shard, v, waits); ch.Kind == voters.None {
-				v, _ = rc.groups.view(r.Shard)
-				return waits == "" || v.pause >= lookEvery
+			if ch = rc.planLeaderBalance(r.Shard, v, waits); ch.Kind == voters.None {
+				v, _ = rc.groups.getView(r.Shard)
+				return waits == "" || v.pause >= reconcileInterval
 			}
 		}
 		if err := rc.node.Host().ChangeMembers(ctx, r.Shard, v.members.Version, ch); err != nil {
 			rc.log.DebugContext(ctx, "a change of raft members failed", "group", raft.GroupName(r.Shard), "change", ch.Kind.String(), "broker", ch.Broker, "err", err)
-			rc.groups.update(r.Shard, func(v *groupView) {
+			rc.groups.updateView(r.Shard, func(v *groupView) {
 				v.dirty = true
 				v.waits = fmt.Sprintf("an answer: %s broker %s", ch.Kind, ch.Broker)
 			})
@@ -136,7 +136,7 @@ func (rc *Reconciler) lookAtGroup(ctx context.Context, r raft.LocalReplica) bool
 		if ch.Kind == voters.Transfer {
 			return true // the new leader goes on
 		}
-		rc.groups.update(r.Shard, func(v *groupView) { v.dirty = true })
+		rc.groups.updateView(r.Shard, func(v *groupView) { v.dirty = true })
 	}
 	return true
 }
@@ -146,32 +146,32 @@ func (rc *Reconciler) readMembers(ctx context.Context, r raft.LocalReplica) (gro
 	var members voters.Members
 	err := storage.ErrUnavailable
 	if r.Leader != 0 {
-		rc.groups.asking(r.Shard)
+		rc.groups.clearDirty(r.Shard)
 		members, err = rc.node.Host().Membership(ctx, r.Shard)
 	}
 	var out groupView
-	rc.groups.update(r.Shard, func(v *groupView) {
+	rc.groups.updateView(r.Shard, func(v *groupView) {
 		if err != nil {
 			v.dirty, v.waits = true, "a quorum of the group"
-			if v.silent.IsZero() {
-				v.silent = time.Now()
+			if v.unreadableSince.IsZero() {
+				v.unreadableSince = time.Now()
 			}
 		} else {
 			if v.changed.IsZero() || members.Version != v.members.Version {
 				v.changed = time.Now()
 			}
-			v.members, v.read, v.silent = members, time.Now(), time.Time{}
-			v.shared = v.shared || len(v.members.Voters) > 1
+			v.members, v.read, v.unreadableSince = members, time.Now(), time.Time{}
+			v.hadOtherVoters = v.hadOtherVoters || len(v.members.Voters) > 1
 		}
 		out = *v
 	})
 	return out, err == nil
 }
 
-// next is the next change of a group that this broker leads. Whoever matters for it is asked by name first: what membership says is advice.
-func (rc *Reconciler) next(ctx context.Context, r raft.LocalReplica, self voters.Replica, v groupView) (voters.Change, string) {
+// planChange is the next change of a group that this broker leads. Whoever matters for it is asked by name first: what membership says is advice.
+func (rc *Reconciler) planChange(ctx context.Context, r raft.LocalReplica, self voters.Replica, v groupView) (voters.Change, string) {
 	st := rc.node.CachedState()
-	s := rc.sight(r, self, st)
+	s := rc.buildPlanInput(r, self, st)
 	s.AwaitThird = time.Since(v.changed) < min(thirdVoterTimeout, rc.cfg.ReplaceAfter)
 	ch, waits := voters.Plan(v.members, s)
 	if ch.Kind == voters.Follow || ch.Kind == voters.None && waits == "" {
@@ -180,7 +180,7 @@ func (rc *Reconciler) next(ctx context.Context, r raft.LocalReplica, self voters
 	if v.root == st && time.Since(v.asked) < v.pause && v.since.Before(v.asked) {
 		return voters.Change{}, v.waits
 	}
-	running := rc.ask(ctx, r.Shard, v.members, st)
+	running := rc.probeMembers(ctx, r.Shard, v.members, st)
 	s.Runs = func(r voters.Replica) bool { return r == self || running[r] }
 	answers := 0
 	for _, r := range v.members.Voters {
@@ -192,11 +192,11 @@ func (rc *Reconciler) next(ctx context.Context, r raft.LocalReplica, self voters
 		s.Late = func(storage.BrokerID) bool { return false }
 	}
 	ch, waits = voters.Plan(v.members, s)
-	rc.groups.update(r.Shard, func(v *groupView) {
+	rc.groups.updateView(r.Shard, func(v *groupView) {
 		if ch.Kind != voters.None || v.root != st {
 			v.pause = 0
 		} else {
-			backoff := pause.Backoff{First: stepPause, Most: askPause}
+			backoff := pause.Backoff{First: stepPause, Most: maxProbeDelay}
 			v.pause = backoff.After(v.pause)
 		}
 		v.asked, v.root = time.Now(), st
@@ -204,8 +204,8 @@ func (rc *Reconciler) next(ctx context.Context, r raft.LocalReplica, self voters
 	return ch, waits
 }
 
-// ask asks all members of a group for their replicas, at once.
-func (rc *Reconciler) ask(ctx context.Context, shard uint64, ms voters.Members, st *root.State) map[voters.Replica]bool {
+// probeMembers asks all members of a group for their replicas, at once.
+func (rc *Reconciler) probeMembers(ctx context.Context, shard uint64, ms voters.Members, st *root.State) map[voters.Replica]bool {
 	ctx, cancel := context.WithTimeout(ctx, raft.MemberAttempt)
 	defer cancel()
 	var mu sync.Mutex
@@ -216,7 +216,7 @@ func (rc *Reconciler) ask(ctx context.Context, shard uint64, ms voters.Members, 
 			continue
 		}
 		group.Go(func() {
-			if !rc.runs(ctx, shard, r, st) {
+			if !rc.probeReplica(ctx, shard, r, st) {
 				return
 			}
 			mu.Lock()
@@ -228,8 +228,8 @@ func (rc *Reconciler) ask(ctx context.Context, shard uint64, ms voters.Members, 
 	return running
 }
 
-// runs asks a broker for one replica. Only an answer under the boot that is registered counts: a copy of its disk answers, too.
-func (rc *Reconciler) runs(ctx context.Context, shard uint64, r voters.Replica, st *root.State) bool {
+// probeReplica asks a broker for one replica. Only an answer under the boot that is registered counts: a copy of its disk answers, too.
+func (rc *Reconciler) probeReplica(ctx context.Context, shard uint64, r voters.Replica, st *root.State) bool {
 	b, known := st.Broker(r.Broker)
 	if rc.deps.Probe == nil {
 		return known && b.Ready() && rc.deps.Alive(r.Broker)
@@ -245,12 +245,12 @@ func (rc *Reconciler) runs(ctx context.Context, shard uint64, r voters.Replica, 
 	return known && boot == b.Boot
 }
 
-// sight is what this broker sees of a group that it leads, before anybody is asked.
-func (rc *Reconciler) sight(r raft.LocalReplica, self voters.Replica, st *root.State) voters.Sight {
+// buildPlanInput is what this broker sees of a group that it leads, before anybody is asked.
+func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, st *root.State) voters.Sight {
 	s := voters.Sight{
 		Leader: self, Removed: st.WasRemoved, Numbered: st.Level >= root.LevelNumbers,
-		Runs: func(o voters.Replica) bool { return rc.alive(o.Broker) },
-		Late: func(b storage.BrokerID) bool { return rc.absent(b) >= rc.cfg.ReplaceAfter },
+		Runs: func(o voters.Replica) bool { return rc.isAlive(o.Broker) },
+		Late: func(b storage.BrokerID) bool { return rc.offlineFor(b) >= rc.cfg.ReplaceAfter },
 		Choose: func(candidates []voters.Candidate, n int) []storage.BrokerID {
 			return rc.deps.ChooseVoters(r.Shard, candidates, n)
 		},
@@ -258,20 +258,20 @@ func (rc *Reconciler) sight(r raft.LocalReplica, self voters.Replica, st *root.S
 	for _, b := range st.Brokers {
 		leaving := b.State == root.BrokerDecommissioning
 		s.Brokers = append(s.Brokers, voters.Broker{
-			ID: b.ID, Since: b.AdmitTime, Leaving: leaving, Free: leaving && rc.free(r, b.ID), Expected: b.Boot == 0,
+			ID: b.ID, Since: b.AdmitTime, Leaving: leaving, Free: leaving && rc.canLeaveGroup(r, b.ID), Expected: b.Boot == 0,
 			Least: b.Generation, Fixed: b.AdvertisedLevel < root.LevelNumbers, Attributes: b.Attributes,
 		})
 	}
 	return s
 }
 
-// free reports whether a broker that leaves needs a group no more: a vnode names nothing on it; it is in no other group than root.
-func (rc *Reconciler) free(r raft.LocalReplica, b storage.BrokerID) bool {
+// canLeaveGroup reports whether a broker that leaves needs a group no more: a vnode names nothing on it; it is in no other group than root.
+func (rc *Reconciler) canLeaveGroup(r raft.LocalReplica, b storage.BrokerID) bool {
 	if r.Vnode >= 0 {
 		view := rc.node.CachedVnode(uint32(r.Vnode))
-		return !names(view.Topics, b) && !names(view.Deleting, b)
+		return !hasReplicaOn(view.Topics, b) && !hasReplicaOn(view.Deleting, b)
 	}
-	all := rc.groups.all()
+	all := rc.groups.listMembers()
 	if len(all) < len(rc.node.Replicas()) {
 		return false // not all members are known yet
 	}
@@ -283,7 +283,7 @@ func (rc *Reconciler) free(r raft.LocalReplica, b storage.BrokerID) bool {
 	return true
 }
 
-func names(topics iter.Seq[*metadata.Topic], b storage.BrokerID) bool {
+func hasReplicaOn(topics iter.Seq[*metadata.Topic], b storage.BrokerID) bool {
 	for t := range topics {
 		if open, closed := t.CountReplicasOn(b); open+closed > 0 {
 			return true
@@ -292,22 +292,22 @@ func names(topics iter.Seq[*metadata.Topic], b storage.BrokerID) bool {
 	return false
 }
 
-// absent is for how long this process has missed a broker: after a start of the whole cluster nobody is late yet, however long it
+// offlineFor is for how long this process has missed a broker: after a start of the whole cluster nobody is late yet, however long it
 // was down.
-func (rc *Reconciler) absent(b storage.BrokerID) time.Duration {
+func (rc *Reconciler) offlineFor(b storage.BrokerID) time.Duration {
 	if b == rc.cfg.Self {
 		return 0
 	}
 	return min(rc.deps.Absent(b), time.Since(rc.opened))
 }
 
-func (rc *Reconciler) alive(b storage.BrokerID) bool { return b == rc.cfg.Self || rc.deps.Alive(b) }
+func (rc *Reconciler) isAlive(b storage.BrokerID) bool { return b == rc.cfg.Self || rc.deps.Alive(b) }
 
 // OnReplicaRemoved is told when a replica of this broker applies its own removal.
 func (rc *Reconciler) OnReplicaRemoved(shard, replica uint64) {
 	if replica != rc.node.Host().Numbers.Replica(shard).ID() {
 		return // an older one
 	}
-	rc.groups.update(shard, func(v *groupView) { v.out = true })
+	rc.groups.updateView(shard, func(v *groupView) { v.removed = true })
 	rc.groups.wake.Fire()
 }

@@ -60,7 +60,7 @@ type Deps struct {
 	Alive, Impaired func(storage.BrokerID) bool
 	Absent          func(storage.BrokerID) time.Duration
 	Probe           func(ctx context.Context, b storage.BrokerID, group uint64, number uint32) (storage.Boot, error)
-	Ask             func(context.Context) (Told, error)
+	Ask             func(context.Context) (Assignment, error)
 	ChooseVoters    func(group uint64, candidates []voters.Candidate, n int) []storage.BrokerID
 }
 
@@ -76,7 +76,7 @@ type Reconciler struct {
 	rejoining sync.Map // groups whose new local replica has not caught up
 
 	seeking atomic.Bool   // the goroutine that sets it owns the next two fields
-	told    time.Time     // when peers were last asked for this broker's replica numbers
+	askedAt time.Time     // when peers were last asked for this broker's replica numbers
 	askWait time.Duration // delay before they are asked again
 }
 
@@ -86,14 +86,14 @@ func New(cfg Config, deps Deps) *Reconciler {
 }
 
 // Run reconciles until ctx is done or the node stops.
-func (rc *Reconciler) Run(ctx context.Context) error { return rc.WithRejoin(ctx, rc.keepMembers) }
+func (rc *Reconciler) Run(ctx context.Context) error { return rc.WithRejoin(ctx, rc.membershipLoop) }
 
 // Invalidate notes that the members or the leader of a group may have changed. It does not block.
-func (rc *Reconciler) Invalidate(shard uint64) { rc.groups.changed(shard) }
+func (rc *Reconciler) Invalidate(shard uint64) { rc.groups.markDirty(shard) }
 
 // CachedMembers returns the last known members of a group, and what its next membership change is waiting for.
 func (rc *Reconciler) CachedMembers(shard uint64) (members voters.Members, waitsFor string) {
-	v, _ := rc.groups.view(shard)
+	v, _ := rc.groups.getView(shard)
 	return v.members, v.waits
 }
 
@@ -103,8 +103,8 @@ func (rc *Reconciler) IsRejoining(shard uint64) bool {
 	return ok
 }
 
-// own reports whether a Raft id is that of a replica of this broker.
-func (rc *Reconciler) own(replica uint64) bool {
+// isLocalReplica reports whether a Raft id is that of a replica of this broker.
+func (rc *Reconciler) isLocalReplica(replica uint64) bool {
 	_, ok := voters.Of(rc.cfg.Self, replica)
 	return ok
 }

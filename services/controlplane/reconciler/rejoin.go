@@ -20,8 +20,8 @@ import (
 // ErrRemoved: this broker was removed from the cluster, as somebody has ordered. Its process has nothing left to do.
 var ErrRemoved = errors.New("this broker was removed from the cluster")
 
-// Told is what other brokers know of this one's part in the groups.
-type Told struct {
+// Assignment is what other brokers know of this one's part in the groups.
+type Assignment struct {
 	// Removed: it was removed from the cluster, for ever.
 	Removed bool
 	// Numbers are those of its present or next replicas by group, as far as the groups have a quorum.
@@ -29,16 +29,16 @@ type Told struct {
 }
 
 // Numbers is what another broker is told that asks for itself. It reads all groups anew; those that don't answer are missing.
-func (rc *Reconciler) Numbers(ctx context.Context, b storage.BrokerID) (Told, error) {
+func (rc *Reconciler) Numbers(ctx context.Context, b storage.BrokerID) (Assignment, error) {
 	if err := rc.node.Err(); err != nil {
-		return Told{}, fmt.Errorf("tell broker %s its numbers: %w", b, err)
+		return Assignment{}, fmt.Errorf("tell broker %s its numbers: %w", b, err)
 	}
 	st := rc.node.CachedState()
 	if st.WasRemoved(b) {
-		return Told{Removed: true}, nil
+		return Assignment{Removed: true}, nil
 	}
 	rec, known := st.Broker(b)
-	out := Told{Numbers: map[uint64]uint32{}}
+	out := Assignment{Numbers: map[uint64]uint32{}}
 	for shard, ms := range rc.ReadAllMembers(ctx) {
 		if known {
 			out.Numbers[shard] = ms.Number(b, rec.Generation)
@@ -90,16 +90,16 @@ func (rc *Reconciler) WithRejoin(ctx context.Context, f func(ctx context.Context
 	var beside sync.WaitGroup
 	defer beside.Wait()
 	defer cancel()
-	beside.Go(func() { rc.keepReplicas(ctx) })
+	beside.Go(func() { rc.rejoinLoop(ctx) })
 	return f(ctx)
 }
 
-// keepReplicas starts the next replica of this broker in each group that has taken the present one out, until ctx ends. That happens while the broker is
+// rejoinLoop starts the next replica of this broker in each group that has taken the present one out, until ctx ends. That happens while the broker is
 // away for long, and when its vote goes to another one.
-func (rc *Reconciler) keepReplicas(ctx context.Context) {
+func (rc *Reconciler) rejoinLoop(ctx context.Context) {
 	woken, done := rc.groups.wake.Wait()
 	defer done()
-	t := time.NewTicker(lookEvery)
+	t := time.NewTicker(reconcileInterval)
 	defer t.Stop()
 	for {
 		select {
@@ -111,53 +111,53 @@ func (rc *Reconciler) keepReplicas(ctx context.Context) {
 		case <-t.C:
 		}
 		if rc.node.CachedState().WasRemoved(rc.cfg.Self) {
-			rc.removed()
+			rc.stopAsRemoved()
 			return
 		}
-		if unheard := rc.unheard(); len(unheard) > 0 {
-			rc.seek(ctx, unheard)
+		if unheard := rc.listDetachedGroups(); len(unheard) > 0 {
+			rc.rejoinGroups(ctx, unheard)
 		}
 	}
 }
 
-func (rc *Reconciler) removed() {
+func (rc *Reconciler) stopAsRemoved() {
 	rc.node.Stop(fmt.Errorf("broker %s: %w: %w", rc.cfg.Self, ErrRemoved, storage.ErrUnavailable)) // whoever still calls it is to go to another one
 }
 
-// unheard are the groups that seem to do without this broker: its replica has learned that it is out, has not caught up yet, or has heard of no leader for
+// listDetachedGroups are the groups that seem to do without this broker: its replica has learned that it is out, has not caught up yet, or has heard of no leader for
 // a while.
-func (rc *Reconciler) unheard() (out []uint64) {
+func (rc *Reconciler) listDetachedGroups() (out []uint64) {
 	patience := 3 * rc.cfg.ElectionTimeout
 	for _, r := range rc.node.Replicas() {
-		v, _ := rc.groups.view(r.Shard)
+		v, _ := rc.groups.getView(r.Shard)
 		_, joining := rc.node.Host().Numbers.Came(r.Shard)
-		silent := !v.silent.IsZero() && time.Since(v.silent) > patience
-		if v.out || joining || silent || r.Leader == 0 && time.Since(rc.opened) > patience && time.Since(v.since) > patience {
+		silent := !v.unreadableSince.IsZero() && time.Since(v.unreadableSince) > patience
+		if v.removed || joining || silent || r.Leader == 0 && time.Since(rc.opened) > patience && time.Since(v.since) > patience {
 			out = append(out, r.Shard)
 		}
 	}
 	return out
 }
 
-// seek asks the other brokers for this one's numbers in some groups, and moves on to those that are higher. One call at a time does anything.
-func (rc *Reconciler) seek(ctx context.Context, groups []uint64) {
+// rejoinGroups asks the other brokers for this one's numbers in some groups, and moves on to those that are higher. One call at a time does anything.
+func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 	if !rc.seeking.CompareAndSwap(false, true) {
 		return
 	}
 	defer rc.seeking.Store(false)
 	next := map[uint64]raft.Numbered{}
 	for _, shard := range groups {
-		if v, _ := rc.groups.view(shard); v.out {
+		if v, _ := rc.groups.getView(shard); v.removed {
 			next[shard] = raft.Numbered{Number: rc.node.Host().Numbers.Number(shard) + 1, Joining: true}
 		}
 	}
-	if rc.deps.Ask != nil && time.Since(rc.told) > rc.askWait {
+	if rc.deps.Ask != nil && time.Since(rc.askedAt) > rc.askWait {
 		told, err := rc.deps.Ask(ctx)
 		if err != nil {
 			rc.log.DebugContext(ctx, "nobody tells this broker its part in the metadata groups", "err", err)
 		}
 		if told.Removed {
-			rc.removed()
+			rc.stopAsRemoved()
 			return
 		}
 		for _, shard := range groups {
@@ -165,20 +165,20 @@ func (rc *Reconciler) seek(ctx context.Context, groups []uint64) {
 				next[shard] = raft.Numbered{Number: n, Joining: true}
 			}
 		}
-		backoff := pause.Backoff{First: lookEvery, Most: askPause}
-		rc.told = time.Now()
+		backoff := pause.Backoff{First: reconcileInterval, Most: maxProbeDelay}
+		rc.askedAt = time.Now()
 		rc.askWait = backoff.After(rc.askWait)
 	}
-	if err := rc.moveOn(ctx, next); err != nil && ctx.Err() == nil {
+	if err := rc.replaceReplicas(ctx, next); err != nil && ctx.Err() == nil {
 		rc.log.WarnContext(ctx, "the next replica of a metadata group is not started; trying again", "err", err)
 	}
-	if err := rc.caughtUp(ctx, groups); err != nil && ctx.Err() == nil {
+	if err := rc.markCaughtUp(ctx, groups); err != nil && ctx.Err() == nil {
 		rc.log.WarnContext(ctx, "a replica of a metadata group is not complete; trying again", "err", err)
 	}
 }
 
-// moveOn ends replicas and starts the next ones.
-func (rc *Reconciler) moveOn(ctx context.Context, next map[uint64]raft.Numbered) error {
+// replaceReplicas ends replicas and starts the next ones.
+func (rc *Reconciler) replaceReplicas(ctx context.Context, next map[uint64]raft.Numbered) error {
 	if len(next) == 0 {
 		return nil
 	}
@@ -197,7 +197,7 @@ func (rc *Reconciler) moveOn(ctx context.Context, next map[uint64]raft.Numbered)
 		g.Go(func() error {
 			rc.rejoining.Store(shard, true)
 			rc.node.SetLeader(shard, 0)
-			rc.groups.update(shard, func(v *groupView) { v.out = false })
+			rc.groups.updateView(shard, func(v *groupView) { v.removed = false })
 			if err := rc.node.Host().Leave(ctx, shard, was); err != nil {
 				return err
 			}
@@ -213,11 +213,11 @@ func (rc *Reconciler) startReplica(shard uint64) error {
 	return rc.node.Host().Start(shard, false, false, rc.node.MachineOf(shard))
 }
 
-// renew starts this broker's replica of a group anew once it is the only one left that votes. A linearizable read that waited for the other voters when the last
+// restartSoleVoter starts this broker's replica of a group anew once it is the only one left that votes. A linearizable read that waited for the other voters when the last
 // of them was taken out waits for ever, and while one waits, the library's leader sends heartbeats to voters only: followers that come later would never
 // hear of it. A replica that begins again has no such read. Until it has everything, everybody reads on what was shown before. It does not wait for seek, which may be busy for
 // long: that exchanges only replicas that were taken out.
-func (rc *Reconciler) renew(ctx context.Context, shard uint64) bool {
+func (rc *Reconciler) restartSoleVoter(ctx context.Context, shard uint64) bool {
 	rc.rejoining.Store(shard, true)
 	rc.node.SetLeader(shard, 0)
 	if err := rc.node.Host().Restart(ctx, shard, rc.node.MachineOf(shard)); err != nil {
@@ -235,14 +235,14 @@ func (rc *Reconciler) renew(ctx context.Context, shard uint64) bool {
 			return false
 		}
 	}
-	rc.groups.update(shard, func(v *groupView) { v.shared = false })
+	rc.groups.updateView(shard, func(v *groupView) { v.hadOtherVoters = false })
 	rc.rejoining.Delete(shard)
-	rc.groups.changed(shard)
+	rc.groups.markDirty(shard)
 	return true
 }
 
-// caughtUp completes replicas that have everything: from here on they may vote, and are never made anew.
-func (rc *Reconciler) caughtUp(ctx context.Context, groups []uint64) error {
+// markCaughtUp completes replicas that have everything: from here on they may vote, and are never made anew.
+func (rc *Reconciler) markCaughtUp(ctx context.Context, groups []uint64) error {
 	var mu sync.Mutex
 	var group sync.WaitGroup
 	complete := map[uint64]raft.Numbered{}
@@ -276,7 +276,7 @@ func (rc *Reconciler) caughtUp(ctx context.Context, groups []uint64) error {
 	}
 	for _, shard := range slices.Sorted(maps.Keys(complete)) {
 		rc.rejoining.Delete(shard)
-		rc.groups.changed(shard)
+		rc.groups.markDirty(shard)
 	}
 	return nil
 }

@@ -18,14 +18,14 @@ import (
 // A group whose voters are all lost begins with that, from what this broker has applied as a follower: an empty stand-in could win an election against a replica
 // that may not stand.
 
-func (s *survivor) exported(group string) string {
+func (s *survivor) exportDir(group string) string {
 	return filepath.Join(s.cfg.Dir, "exported", group)
 }
 
-// followed reports whether no voter of a group is left, and this broker is to recover it.
-func (s *survivor) followed(shard uint64) (bool, error) {
-	votes, left, err := s.votes(shard)
-	return left == 0 && s.heir(votes) == s.cfg.ID.Broker, err
+// mustRecoverAsFollower reports whether no voter of a group is left, and this broker is to recover it.
+func (s *survivor) mustRecoverAsFollower(shard uint64) (bool, error) {
+	votes, left, err := s.listVoters(shard)
+	return left == 0 && s.chooseRecoverer(votes) == s.cfg.ID.Broker, err
 }
 
 // exportGroups exports the groups that are to be, and returns their names.
@@ -37,10 +37,10 @@ func (s *survivor) exportGroups(ctx context.Context, toBe func(shard uint64) (bo
 			continue
 		}
 		name := raft.GroupName(r.Shard)
-		if err := os.MkdirAll(s.exported(name), 0o750); err != nil {
+		if err := os.MkdirAll(s.exportDir(name), 0o750); err != nil {
 			return nil, fmt.Errorf("export group %s: %w", name, err)
 		}
-		if err := s.export(ctx, r.Shard, s.exported(name)); err != nil {
+		if err := s.exportGroup(ctx, r.Shard, s.exportDir(name)); err != nil {
 			return nil, fmt.Errorf("export group %s: %w", name, err)
 		}
 		names = append(names, name)
@@ -48,15 +48,15 @@ func (s *survivor) exportGroups(ctx context.Context, toBe func(shard uint64) (bo
 	return names, nil
 }
 
-// export writes the state of a group, once this broker has applied all that it knows to be committed.
-func (s *survivor) export(ctx context.Context, shard uint64, to string) error {
+// exportGroup writes the state of a group, once this broker has applied all that it knows to be committed.
+func (s *survivor) exportGroup(ctx context.Context, shard uint64, to string) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	log, err := s.node.Host().Committed(shard)
 	if err != nil {
 		return err
 	}
-	for !s.applied(shard, log) {
+	for !s.hasApplied(shard, log) {
 		if !raft.Pause(ctx, storage.ErrUnavailable) {
 			return fmt.Errorf("its log is not applied: %w: %w", storage.ErrUnavailable, ctx.Err())
 		}
@@ -64,7 +64,7 @@ func (s *survivor) export(ctx context.Context, shard uint64, to string) error {
 	return s.node.Host().Export(ctx, shard, to)
 }
 
-func (s *survivor) applied(shard uint64, log raft.Committed) bool {
+func (s *survivor) hasApplied(shard uint64, log raft.Committed) bool {
 	i := slices.IndexFunc(s.node.Replicas(), func(r raft.LocalReplica) bool { return r.Shard == shard })
 	change, known := s.node.Host().Changed(shard)
 	return known && i >= 0 && change >= log.Version && s.node.Replicas()[i].Applied >= log.Command
@@ -76,7 +76,7 @@ func (s *survivor) importGroups(names []string) error {
 	next := map[uint64]raft.Numbered{}
 	for _, r := range s.node.Replicas() {
 		name := raft.GroupName(r.Shard)
-		found, err := filepath.Glob(filepath.Join(s.exported(name), "*"))
+		found, err := filepath.Glob(filepath.Join(s.exportDir(name), "*"))
 		if err != nil || len(found) != 1 {
 			continue // it was not exported
 		}

@@ -114,15 +114,15 @@ const recoverElection = 300 * time.Millisecond
 
 // survivor is a broker's part in the metadata, among stand-ins for those that are lost.
 type survivor struct {
-	node    Node
-	cfg     Config
-	lost    func(storage.BrokerID) bool
-	doubles *raft.Doubles
-	out     Report
-	boot    storage.Boot
-	root    bool     // root's group is recovered here
-	alone   []uint64 // groups that are recovered here
-	made    []string // paths that are there for the recovery alone, in the order in which they were made
+	node      Node
+	cfg       Config
+	lost      func(storage.BrokerID) bool
+	doubles   *raft.Doubles
+	out       Report
+	boot      storage.Boot
+	root      bool     // root's group is recovered here
+	recovered []uint64 // groups that are recovered here
+	tempPaths []string // paths that are there for the recovery alone, in the order in which they were made
 }
 
 // openSurvivor opens the copy and starts what is in it.
@@ -146,15 +146,15 @@ func openSurvivor(ctx context.Context, cfg Config, deps Deps, order Request) (s 
 
 func (s *survivor) close() error {
 	err := errors.Join(s.doubles.Close(), s.node.Close())
-	for _, made := range slices.Backward(s.made) {
+	for _, made := range slices.Backward(s.tempPaths) {
 		err = errors.Join(err, os.Remove(made))
 	}
-	s.made = nil
+	s.tempPaths = nil
 	return err
 }
 
-// lead makes the path of a snapshot that was written where the folder lay before lead to this copy, for as long as the recovery takes.
-func (s *survivor) lead(snapshot string) error {
+// linkMovedSnapshot makes the path of a snapshot that was written where the folder lay before lead to this copy, for as long as the recovery takes.
+func (s *survivor) linkMovedSnapshot(snapshot string) error {
 	was := snapshot
 	for range 5 { // number of the cluster, part, replica, snapshot, file
 		was = filepath.Dir(was)
@@ -163,10 +163,10 @@ func (s *survivor) lead(snapshot string) error {
 		if _, err := os.Lstat(dir); err == nil {
 			break
 		}
-		s.made = append(s.made, dir)
+		s.tempPaths = append(s.tempPaths, dir)
 	}
-	slices.Reverse(s.made)
-	if len(s.made) == 0 {
+	slices.Reverse(s.tempPaths)
+	if len(s.tempPaths) == 0 {
 		return fmt.Errorf("the folder was moved here from %s, where something else lies: move that away for the recovery: %w", was, storage.ErrConflict)
 	}
 	if err := os.MkdirAll(filepath.Dir(was), 0o750); err != nil {
@@ -188,7 +188,7 @@ func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out
 		return out, err
 	}
 	if order.Lost != nil {
-		if out.Followed, err = s.exportGroups(ctx, s.followed); err != nil {
+		if out.Followed, err = s.exportGroups(ctx, s.mustRecoverAsFollower); err != nil {
 			return out, err
 		}
 	}
@@ -212,16 +212,16 @@ func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out
 	if order.Lost == nil && len(s.out.Elsewhere) > 0 {
 		return out, fmt.Errorf("other brokers have votes that this one has not: name the brokers whose disks are lost, as those that are not named may be left: %w", storage.ErrInvalid)
 	}
-	if err := s.giveUp(ctx); err != nil {
+	if err := s.declareBrokersLost(ctx); err != nil {
 		return out, err
 	}
-	if err := s.report(ctx); err != nil {
+	if err := s.buildReport(ctx); err != nil {
 		return out, err
 	}
 	if err := s.rebuildState(order); err != nil {
 		return s.out, err
 	}
-	names, err := s.exportGroups(ctx, func(shard uint64) (bool, error) { return slices.Contains(s.alone, shard), nil })
+	names, err := s.exportGroups(ctx, func(shard uint64) (bool, error) { return slices.Contains(s.recovered, shard), nil })
 	if err == nil {
 		err = s.close()
 	}
@@ -255,7 +255,7 @@ func (s *survivor) startAll(ctx context.Context) error {
 	}
 	ctx, cancel := s.node.Host().Bounded(ctx)
 	defer cancel()
-	for !s.back() { // what this broker has applied comes back by itself
+	for !s.isRootReplayed() { // what this broker has applied comes back by itself
 		if !raft.Pause(ctx, storage.ErrUnavailable) {
 			return fmt.Errorf("root's log does not come back: %w", storage.ErrUnavailable)
 		}
@@ -271,7 +271,7 @@ func (s *survivor) startAll(ctx context.Context) error {
 		}
 		err := s.node.Host().KeepSnapshot(ctx, r.Shard)
 		if errors.Is(err, storage.ErrConflict) {
-			err = s.lead(s.node.Host().SnapshotAt(r.Shard))
+			err = s.linkMovedSnapshot(s.node.Host().SnapshotAt(r.Shard))
 		}
 		if err != nil {
 			return err
@@ -280,11 +280,11 @@ func (s *survivor) startAll(ctx context.Context) error {
 	return nil
 }
 
-// back reports whether root's state is there again, with the groups that follow from it: they are published a moment later.
-func (s *survivor) back() bool { return len(s.node.Vnodes()) > 0 }
+// isRootReplayed reports whether root's state is there again, with the groups that follow from it: they are published a moment later.
+func (s *survivor) isRootReplayed() bool { return len(s.node.Vnodes()) > 0 }
 
-// votes are the voters of a group, and how many of them are left.
-func (s *survivor) votes(shard uint64) (all []voters.Replica, left int, err error) {
+// listVoters are the voters of a group, and how many of them are left.
+func (s *survivor) listVoters(shard uint64) (all []voters.Replica, left int, err error) {
 	log, err := s.node.Host().Committed(shard)
 	if err != nil {
 		return nil, 0, fmt.Errorf("group %s: %w", raft.GroupName(shard), err)
@@ -297,9 +297,9 @@ func (s *survivor) votes(shard uint64) (all []voters.Replica, left int, err erro
 	return log.Voters, left, nil
 }
 
-// heir is the broker that recovers a group: the first of its voters that are left, or of all brokers that are. So each comes to the same, if all are told of
+// chooseRecoverer is the broker that recovers a group: the first of its voters that are left, or of all brokers that are. So each comes to the same, if all are told of
 // the same losses.
-func (s *survivor) heir(votes []voters.Replica) storage.BrokerID {
+func (s *survivor) chooseRecoverer(votes []voters.Replica) storage.BrokerID {
 	for _, v := range votes {
 		if !s.lost(v.Broker) {
 			return v.Broker
@@ -319,7 +319,7 @@ func (s *survivor) recoverGroups(ctx context.Context) error {
 	g.SetLimit(4)
 	for _, r := range s.node.Replicas() {
 		name := raft.GroupName(r.Shard)
-		votes, left, err := s.votes(r.Shard)
+		votes, left, err := s.listVoters(r.Shard)
 		if err != nil {
 			return err
 		}
@@ -328,12 +328,12 @@ func (s *survivor) recoverGroups(ctx context.Context) error {
 		case left > len(votes)/2:
 			s.out.Quorum = append(s.out.Quorum, name)
 			continue
-		case left == 0 || s.heir(votes) != s.cfg.ID.Broker:
+		case left == 0 || s.chooseRecoverer(votes) != s.cfg.ID.Broker:
 			s.out.Elsewhere = append(s.out.Elsewhere, name)
 			continue
 		}
 		s.out.Recovered++
-		s.alone = append(s.alone, r.Shard)
+		s.recovered = append(s.recovered, r.Shard)
 		s.root = s.root || r.Shard == raft.RootShard
 		for _, v := range votes {
 			if v.Broker == s.cfg.ID.Broker {
@@ -385,8 +385,8 @@ func (s *survivor) takeOver(ctx context.Context, shard uint64) error {
 	}
 }
 
-// giveUp records in root that the lost brokers never come back, so that their folders are refused from then on.
-func (s *survivor) giveUp(ctx context.Context) error {
+// declareBrokersLost records in root that the lost brokers never come back, so that their folders are refused from then on.
+func (s *survivor) declareBrokersLost(ctx context.Context) error {
 	if !s.root {
 		return nil
 	}
@@ -405,15 +405,15 @@ func (s *survivor) giveUp(ctx context.Context) error {
 		return nil
 	}
 	if needs := root.LevelOf(give); st.Level < needs {
-		if err := s.raise(ctx, st, needs); err != nil {
+		if err := s.raiseFeatureLevel(ctx, st, needs); err != nil {
 			return err
 		}
 	}
 	return s.node.Apply(ctx, give)
 }
 
-// raise raises the level of a cluster in which the lost brokers stand against it: they are on record with an older build that they will never run again.
-func (s *survivor) raise(ctx context.Context, st *root.State, to storage.Level) error {
+// raiseFeatureLevel raises the level of a cluster in which the lost brokers stand against it: they are on record with an older build that they will never run again.
+func (s *survivor) raiseFeatureLevel(ctx context.Context, st *root.State, to storage.Level) error {
 	for _, b := range st.Brokers {
 		if b.AdvertisedLevel >= to {
 			continue

@@ -20,7 +20,7 @@ func (n replayingNode) Vnodes() []uint32       { return n.vnodes }
 func TestRecoverWaitsForGroups(t *testing.T) {
 	for _, vnodes := range [][]uint32{nil, {0}} {
 		s := &survivor{node: replayingNode{vnodes: vnodes}}
-		if got := s.back(); got != (vnodes != nil) {
+		if got := s.isRootReplayed(); got != (vnodes != nil) {
 			t.Errorf("with shards %v: ready = %v", vnodes, got)
 		}
 	}

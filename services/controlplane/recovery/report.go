@@ -46,15 +46,15 @@ type Affected struct {
 	Segment storage.SegmentID
 }
 
-// report finds out what the loss has hurt.
-func (s *survivor) report(ctx context.Context) error {
+// buildReport finds out what the loss has hurt.
+func (s *survivor) buildReport(ctx context.Context) error {
 	st := s.node.CachedState()
 	s.out.Cluster, s.out.Broker = st.Cluster, s.cfg.ID.Broker
 	s.out.Left = slices.DeleteFunc(slices.Clone(st.Brokers), func(b root.Broker) bool { return s.lost(b.ID) })
 	s.out.Metadata = Metadata{Root: st, Vnodes: map[uint32]*metadata.View{}}
 	for _, vnode := range s.node.Vnodes() {
 		view := s.node.CachedVnode(vnode)
-		if slices.Contains(s.alone, raft.VnodeShard+uint64(vnode)) {
+		if slices.Contains(s.recovered, raft.VnodeShard+uint64(vnode)) {
 			var err error
 			if view, err = s.node.ReadVnode(ctx, vnode); err != nil {
 				return err
@@ -63,13 +63,13 @@ func (s *survivor) report(ctx context.Context) error {
 		}
 		for t := range view.Topics {
 			s.out.Topics++
-			s.hurt(t)
+			s.collectAffected(t)
 		}
 	}
 	return nil
 }
 
-func (s *survivor) hurt(t *metadata.Topic) {
+func (s *survivor) collectAffected(t *metadata.Topic) {
 	left := func(seg *metadata.Segment) (n int) {
 		for _, b := range seg.Replicas {
 			if !s.lost(b) {

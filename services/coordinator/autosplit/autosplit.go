@@ -22,24 +22,24 @@ type Deps struct {
 	Now   func() time.Time
 }
 
-// Growth looks after the ranges that one broker is the primary of.
-type Growth struct {
+// Splitter looks after the ranges that one broker is the primary of.
+type Splitter struct {
 	after time.Duration
 	deps  Deps
 	busy  map[storage.RangeID]*history
 }
 
 // New returns a Growth that has ranges split which were busy for a time.
-func New(after time.Duration, deps Deps) *Growth {
-	return &Growth{after: after, deps: deps, busy: map[storage.RangeID]*history{}}
+func New(after time.Duration, deps Deps) *Splitter {
+	return &Splitter{after: after, deps: deps, busy: map[storage.RangeID]*history{}}
 }
 
-// looks is how often the traffic is read in the time that a range must be busy.
-const looks = 60
+// samplesPerPeriod is how often the traffic is read in the time that a range must be busy.
+const samplesPerPeriod = 60
 
 // Run looks until ctx ends.
-func (g *Growth) Run(ctx context.Context) {
-	tick := time.NewTicker(max(g.after/looks, time.Millisecond))
+func (g *Splitter) Run(ctx context.Context) {
+	tick := time.NewTicker(max(g.after/samplesPerPeriod, time.Millisecond))
 	defer tick.Stop()
 	last := g.deps.Now()
 	for {
@@ -48,26 +48,26 @@ func (g *Growth) Run(ctx context.Context) {
 			return
 		case <-tick.C:
 			now := g.deps.Now()
-			g.look(now.Sub(last))
+			g.sampleTraffic(now.Sub(last))
 			last = now
 		}
 	}
 }
 
-// look takes in the traffic since the last look.
-func (g *Growth) look(took time.Duration) {
+// sampleTraffic takes in the traffic since the last look.
+func (g *Splitter) sampleTraffic(took time.Duration) {
 	busy := make(map[storage.RangeID]bool, len(g.busy))
 	for id := range g.busy {
 		busy[id] = true
 	}
 	traffic := g.deps.Traffic(busy)
 	for id, t := range traffic {
-		if g.busy[id] == nil && g.deps.Rates(id.Topic).passed(t, took) {
+		if g.busy[id] == nil && g.deps.Rates(id.Topic).exceededBy(t, took) {
 			g.busy[id] = &history{}
 		}
 	}
 	for id, h := range g.busy {
-		split, over := h.add(traffic[id], took, g.after, g.deps.Rates(id.Topic))
+		split, over := h.addSample(traffic[id], took, g.after, g.deps.Rates(id.Topic))
 		if split {
 			g.deps.Split(id)
 		}

@@ -55,7 +55,7 @@ func TestWhatIsSplit(t *testing.T) {
 					now = replica.Traffic{Records: now.Bytes}
 				}
 				for range s.seconds {
-					g.look(time.Second)
+					g.sampleTraffic(time.Second)
 				}
 			}
 			if splits != c.want {
@@ -63,7 +63,7 @@ func TestWhatIsSplit(t *testing.T) {
 			}
 			now = replica.Traffic{}
 			for range 10 {
-				g.look(time.Second)
+				g.sampleTraffic(time.Second)
 			}
 			if len(g.busy) > 0 {
 				t.Errorf("%s: a quiet range is remembered", c.name)

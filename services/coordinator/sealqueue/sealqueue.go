@@ -12,47 +12,47 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Desk is where passes wait. Its methods are safe for concurrent use.
-type Desk struct {
-	mu     sync.Mutex
-	free   int
-	lines  [3][]*visitor // wanted, others, blocked before
-	wanted map[storage.RangeID]bool
+// Queue is where passes wait. Its methods are safe for concurrent use.
+type Queue struct {
+	mu      sync.Mutex
+	free    int
+	waiting [3][]*waiter // wanted, others, blocked before
+	wanted  map[storage.RangeID]bool
 }
 
 const (
-	lineWanted = iota
-	lineOthers
-	lineAgain
+	priorityHigh = iota
+	priorityNormal
+	priorityRetry
 )
 
-type visitor struct {
+type waiter struct {
 	id       storage.RangeID
 	admitted chan struct{}
 }
 
 // New returns a desk with so many places.
-func New(places int) *Desk {
-	return &Desk{free: places, wanted: map[storage.RangeID]bool{}}
+func New(places int) *Queue {
+	return &Queue{free: places, wanted: map[storage.RangeID]bool{}}
 }
 
-// Enter waits for a place. again: the pass was blocked.
-func (d *Desk) Enter(ctx context.Context, id storage.RangeID, again bool) error {
+// Acquire waits for a place. again: the pass was blocked.
+func (d *Queue) Acquire(ctx context.Context, id storage.RangeID, again bool) error {
 	d.mu.Lock()
 	if d.free > 0 {
 		d.free--
 		d.mu.Unlock()
 		return nil
 	}
-	line := lineOthers
+	line := priorityNormal
 	switch {
 	case again:
-		line = lineAgain
+		line = priorityRetry
 	case d.wanted[id]:
-		line = lineWanted
+		line = priorityHigh
 	}
-	v := &visitor{id, make(chan struct{})}
-	d.lines[line] = append(d.lines[line], v)
+	v := &waiter{id, make(chan struct{})}
+	d.waiting[line] = append(d.waiting[line], v)
 	d.mu.Unlock()
 	select {
 	case <-v.admitted:
@@ -61,47 +61,47 @@ func (d *Desk) Enter(ctx context.Context, id storage.RangeID, again bool) error 
 	}
 	d.mu.Lock()
 	there := false
-	for i, l := range d.lines {
+	for i, l := range d.waiting {
 		if at := slices.Index(l, v); at >= 0 {
-			d.lines[i], there = slices.Delete(l, at, at+1), true
+			d.waiting[i], there = slices.Delete(l, at, at+1), true
 		}
 	}
 	d.mu.Unlock()
 	if !there { // it was admitted meanwhile
-		d.Leave()
+		d.Release()
 	}
 	return ctx.Err()
 }
 
-// Leave gives a place back.
-func (d *Desk) Leave() {
+// Release gives a place back.
+func (d *Queue) Release() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	for i, l := range d.lines {
+	for i, l := range d.waiting {
 		if len(l) > 0 {
 			close(l[0].admitted)
-			d.lines[i] = slices.Delete(l, 0, 1)
+			d.waiting[i] = slices.Delete(l, 0, 1)
 			return
 		}
 	}
 	d.free++
 }
 
-// Want has the pass over a range come before those that nobody waits for.
-func (d *Desk) Want(id storage.RangeID) {
+// Prioritize has the pass over a range come before those that nobody waits for.
+func (d *Queue) Prioritize(id storage.RangeID) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.wanted[id] = true
-	d.lines[lineOthers] = slices.DeleteFunc(d.lines[lineOthers], func(v *visitor) bool {
+	d.waiting[priorityNormal] = slices.DeleteFunc(d.waiting[priorityNormal], func(v *waiter) bool {
 		if v.id == id {
-			d.lines[lineWanted] = append(d.lines[lineWanted], v)
+			d.waiting[priorityHigh] = append(d.waiting[priorityHigh], v)
 		}
 		return v.id == id
 	})
 }
 
-// Over forgets that a range was waited for.
-func (d *Desk) Over(id storage.RangeID) {
+// ClearPriority forgets that a range was waited for.
+func (d *Queue) ClearPriority(id storage.RangeID) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	delete(d.wanted, id)

@@ -19,29 +19,29 @@ func TestWhoIsWaitedForGoesFirst(t *testing.T) {
 		var came []uint32
 		enter := func(id uint32, again bool) {
 			go func() {
-				if d.Enter(t.Context(), storage.RangeID{Seq: id}, again) == nil {
+				if d.Acquire(t.Context(), storage.RangeID{Seq: id}, again) == nil {
 					mu.Lock()
 					came = append(came, id)
 					mu.Unlock()
-					d.Leave()
+					d.Release()
 				}
 			}()
 			<-time.After(time.Second)
 		}
-		if err := d.Enter(t.Context(), storage.RangeID{}, false); err != nil {
+		if err := d.Acquire(t.Context(), storage.RangeID{}, false); err != nil {
 			t.Fatal(err)
 		}
 		gone, cancel := context.WithCancel(t.Context())
-		go func() { _ = d.Enter(gone, storage.RangeID{Seq: 9}, false) }()
+		go func() { _ = d.Acquire(gone, storage.RangeID{Seq: 9}, false) }()
 		enter(1, true)
 		enter(2, false)
 		enter(3, false)
-		d.Want(storage.RangeID{Seq: 3})
-		d.Want(storage.RangeID{Seq: 4})
+		d.Prioritize(storage.RangeID{Seq: 3})
+		d.Prioritize(storage.RangeID{Seq: 4})
 		enter(4, false)
 		cancel()
 		<-time.After(time.Second)
-		d.Leave()
+		d.Release()
 		<-time.After(time.Second)
 		mu.Lock()
 		defer mu.Unlock()

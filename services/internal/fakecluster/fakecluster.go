@@ -425,7 +425,7 @@ func (w *Cluster) CheckCopy(*metadata.Segment, func(int) error) error { return n
 func (w *Cluster) Assemble(_ context.Context, seg *metadata.Segment) (heal.Assembled, error) {
 	w.Mu.Lock()
 	defer w.Mu.Unlock()
-	out := heal.Assembled{Recorded: w.Assembled, Lost: w.Lost, Silent: w.Silent}
+	out := heal.Assembled{Recorded: w.Assembled, Lost: w.Lost, Unreachable: w.Silent}
 	for _, b := range seg.Replicas { // together they hold what each does
 		if p := w.Brokers[b].Verified; p.Found && p.End > out.End && !w.Brokers[b].Unreachable {
 			out.Recorded = p.Recorded
@@ -441,7 +441,7 @@ func (w *Cluster) Fenced(id storage.SegmentID) bool {
 	defer w.Mu.Unlock()
 	return slices.Contains(w.Brokers[w.Self].Voted, id)
 }
-func (w *Cluster) Doubt(id storage.SegmentID, _ storage.End) {
+func (w *Cluster) ResolveAsUnknown(id storage.SegmentID, _ storage.End) {
 	w.Do(func() { w.Doubted = append(w.Doubted, id) })
 }
 func (w *Cluster) Live() []storage.SegmentID          { return w.LiveSegments }

@@ -24,8 +24,8 @@ type Assembled struct {
 	rangelog.Recorded
 	// Lost are the places before that end at which nobody has one that verifies, with those that are on record as lost.
 	Lost []metadata.LostPlace
-	// Silent are brokers that did not answer and may hold more.
-	Silent []storage.BrokerID
+	// Unreachable are brokers that did not answer and may hold more.
+	Unreachable []storage.BrokerID
 }
 
 // Assemble reads a sealed segment from all its copies and its object together, each batch from one in which it verifies, and says what they hold, at most to what
@@ -39,11 +39,11 @@ func (c *Copies) Assemble(ctx context.Context, seg *metadata.Segment) (Assembled
 func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.WriterAt) (have Assembled, err error) {
 	limit, size, _ := seg.Remaining()
 	have.End = storage.EndBefore(seg.Base)
-	from := c.sources(ctx, seg)
-	defer func() { have.Silent = from.silent }()
-	h, raw, err := from.header()
+	from := c.openSources(ctx, seg)
+	defer func() { have.Unreachable = from.unreachable }()
+	h, raw, err := from.readHeader()
 	if at := 0; w == nil && errors.Is(err, storage.ErrCorrupt) { // its records are there without it, and are read from the object
-		if at, err = from.firstBatch(err); err == nil {
+		if at, err = from.findFirstBatch(err); err == nil {
 			h, raw = segment.Header{Base: seg.Base}, make([]byte, at)
 		}
 	}
@@ -57,12 +57,12 @@ func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.Write
 		}
 	}
 	for t.End < limit {
-		batches, err := from.batchesAt(t.Pos, t.End, limit)
+		batches, err := from.readBatchesAt(t.Pos, t.End, limit)
 		if err == nil && len(batches) == 0 && w == nil {
-			batches, err = from.lostAt(&t, place{int64(size), limit})
+			batches, err = from.markLost(&t, boundary{int64(size), limit})
 		}
 		if err == nil && len(batches) > 0 {
-			err = take(&t, batches, w)
+			err = tallyBatches(&t, batches, w)
 		}
 		if err != nil || len(batches) == 0 {
 			have.Recorded, have.Lost = rangelog.Recorded{End: t.End, Bytes: t.Pos, Digest: t.Digest}, from.lostBefore(t.Pos)
@@ -73,8 +73,8 @@ func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.Write
 	return have, nil
 }
 
-// take adds batches to a tally, and writes them to w, if that is not nil.
-func take(t *segment.Tally, batches []reader.Batch, w io.WriterAt) error {
+// tallyBatches adds batches to a tally, and writes them to w, if that is not nil.
+func tallyBatches(t *segment.Tally, batches []reader.Batch, w io.WriterAt) error {
 	for i := range batches {
 		b := &batches[i]
 		pos := t.Pos
@@ -93,12 +93,12 @@ func take(t *segment.Tally, batches []reader.Batch, w io.WriterAt) error {
 
 // sources are the ways to the bytes of a sealed segment's file: its copies, then its object. All are the same file up to its footer.
 type sources struct {
-	ctx    context.Context //nolint:containedctx // lives for one call of assemble
-	seg    *metadata.Segment
-	copies []source
-	lost   []metadata.LostPlace // in order: what the record says, and what was found since
-	silent []storage.BrokerID
-	next   whole // behind the last lost place that was found
+	ctx         context.Context //nolint:containedctx // lives for one call of assemble
+	seg         *metadata.Segment
+	copies      []source
+	lost        []metadata.LostPlace // in order: what the record says, and what was found since
+	unreachable []storage.BrokerID
+	next        intactBatch // behind the last lost place that was found
 }
 
 type source struct {
@@ -109,16 +109,16 @@ type source struct {
 	broker storage.BrokerID
 }
 
-// get is raw, which notes a broker that does not answer.
-func (f *sources) get(c source, pos int64, n int) ([]byte, error) {
+// readSource is raw, which notes a broker that does not answer.
+func (f *sources) readSource(c source, pos int64, n int) ([]byte, error) {
 	data, err := c.raw(pos, n)
-	if !c.object && errors.Is(err, storage.ErrUnavailable) && !slices.Contains(f.silent, c.broker) {
-		f.silent = append(f.silent, c.broker)
+	if !c.object && errors.Is(err, storage.ErrUnavailable) && !slices.Contains(f.unreachable, c.broker) {
+		f.unreachable = append(f.unreachable, c.broker)
 	}
 	return data, err
 }
 
-func (c *Copies) sources(ctx context.Context, seg *metadata.Segment) *sources {
+func (c *Copies) openSources(ctx context.Context, seg *metadata.Segment) *sources {
 	out := &sources{ctx: ctx, seg: seg}
 	if l := seg.Loss(); l != nil {
 		out.lost = slices.Clone(l.Places)
@@ -144,11 +144,11 @@ func (c *Copies) sources(ctx context.Context, seg *metadata.Segment) *sources {
 	return out
 }
 
-// header is the header of the segment, from the first source in which it verifies.
-func (f *sources) header() (segment.Header, []byte, error) {
+// readHeader is the header of the segment, from the first source in which it verifies.
+func (f *sources) readHeader() (segment.Header, []byte, error) {
 	var errs []error
 	for _, c := range f.copies {
-		data, err := f.get(c, 0, page)
+		data, err := f.readSource(c, 0, pageBytes)
 		if err == nil {
 			var h segment.Header
 			var n int
@@ -164,10 +164,10 @@ func (f *sources) header() (segment.Header, []byte, error) {
 	return segment.Header{}, nil, fmt.Errorf("header of %s verifies nowhere: %w: %s", f.seg.ID, storage.ErrCorrupt, errors.Join(errs...).Error())
 }
 
-// firstBatch is where the batches begin, from the first source in which the first one does; else the error is why.
-func (f *sources) firstBatch(why error) (int, error) {
+// findFirstBatch is where the batches begin, from the first source in which the first one does; else the error is why.
+func (f *sources) findFirstBatch(why error) (int, error) {
 	for _, c := range f.copies {
-		data, err := f.get(c, 0, page)
+		data, err := f.readSource(c, 0, pageBytes)
 		if at := segment.FirstBatch(data, f.seg.Base); err == nil && at >= 0 {
 			return at, nil
 		}
@@ -183,26 +183,26 @@ func (c *Copies) readRaw(ctx context.Context, b storage.BrokerID, id storage.Seg
 	}
 	there, err := c.deps.Peer(b)
 	if err == nil {
-		data, _, err = readThere(ctx, there, id, pos, n)
+		data, _, err = readRemote(ctx, there, id, pos, n)
 	}
 	return data, err
 }
 
-// batchesAt returns verified batches from the first source that has those which stand at a position of the file, where the data before end. Nothing before the
+// readBatchesAt returns verified batches from the first source that has those which stand at a position of the file, where the data before end. Nothing before the
 // position is looked at: what has rotted there keeps nobody from what lies behind.
-func (f *sources) batchesAt(pos int64, end, limit storage.End) (out []reader.Batch, err error) {
+func (f *sources) readBatchesAt(pos int64, end, limit storage.End) (out []reader.Batch, err error) {
 	next, known := slices.BinarySearchFunc(f.lost, pos, func(p metadata.LostPlace, pos int64) int { return cmp.Compare(p.Pos, pos) })
 	if known { // whatever a copy has there that came back: it is recorded so
-		return standIn(f.lost[next])
+		return makePlaceholder(f.lost[next])
 	}
 	upto := int64(math.MaxInt64)
 	if next < len(f.lost) {
 		upto = f.lost[next].Pos
 	}
 	for _, c := range f.copies {
-		data, err := f.get(c, pos, page)
+		data, err := f.readSource(c, pos, pageBytes)
 		if h, perr := batch.ParseHeader(data); err == nil && perr == nil && h.Size() > len(data) { // a single batch that is larger than a page
-			data, err = f.get(c, pos, h.Size())
+			data, err = f.readSource(c, pos, h.Size())
 		}
 		if err != nil {
 			if f.ctx.Err() != nil {

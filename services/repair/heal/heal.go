@@ -20,8 +20,8 @@ import (
 )
 
 const (
-	page     = 4 << 20         // bytes that are read at a time
-	patience = 5 * time.Second // bounds one read from another broker
+	pageBytes   = 4 << 20         // bytes that are read at a time
+	readTimeout = 5 * time.Second // bounds one read from another broker
 )
 
 // Peer reads the copies of another broker.
@@ -135,7 +135,7 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 // copyFrom copies the header and batches of another broker's copy.
 func copyFrom(ctx context.Context, there Peer, id storage.SegmentID, bytes int64, w io.WriterAt) error {
 	for pos := int64(0); pos < bytes; {
-		data, total, err := readThere(ctx, there, id, pos, int(min(page, bytes-pos)))
+		data, total, err := readRemote(ctx, there, id, pos, int(min(pageBytes, bytes-pos)))
 		if err != nil {
 			return err
 		}
@@ -151,8 +151,8 @@ func copyFrom(ctx context.Context, there Peer, id storage.SegmentID, bytes int64
 	return nil
 }
 
-func readThere(ctx context.Context, there Peer, id storage.SegmentID, pos int64, n int) (data []byte, total int64, err error) {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+func readRemote(ctx context.Context, there Peer, id storage.SegmentID, pos int64, n int) (data []byte, total int64, err error) {
+	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 	return there.ReadRaw(ctx, id, pos, n)
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// place is a boundary between batches in a segment's file: where it is, and where the data before it end.
-type place struct {
+// boundary is a boundary between batches in a segment's file: where it is, and where the data before it end.
+type boundary struct {
 	pos int64
 	end storage.End
 }
@@ -25,8 +25,8 @@ const (
 	searchAhead = storage.MaxRecordBytes + storage.MaxBatchBytes + 2*batch.HeaderSize
 )
 
-// standIn is the batch in a lost place.
-func standIn(p metadata.LostPlace) ([]reader.Batch, error) {
+// makePlaceholder is the batch in a lost place.
+func makePlaceholder(p metadata.LostPlace) ([]reader.Batch, error) {
 	data := batch.Lost(p.Base, p.Records, p.Appended, int(p.Bytes))
 	h, err := batch.ParseHeader(data)
 	return []reader.Batch{{Header: h, Data: data}}, err
@@ -37,15 +37,15 @@ func (f *sources) lostBefore(pos int64) []metadata.LostPlace {
 	return slices.DeleteFunc(slices.Clone(f.lost), func(p metadata.LostPlace) bool { return p.Pos >= pos })
 }
 
-// lostAt notes that nobody has the batch behind a tally, and returns what stands in for it; nothing if nothing behind it is whole: then
+// markLost notes that nobody has the batch behind a tally, and returns what stands in for it; nothing if nothing behind it is whole: then
 // all the rest is lost. last is where the data end.
-func (f *sources) lostAt(t *segment.Tally, last place) ([]reader.Batch, error) {
-	at := place{t.Pos, t.End}
-	next, err := f.resume(at, last)
+func (f *sources) markLost(t *segment.Tally, last boundary) ([]reader.Batch, error) {
+	at := boundary{t.Pos, t.End}
+	next, err := f.findResumePoint(at, last)
 	if err != nil || next.pos >= last.pos || len(f.lost) >= metadata.MaxLostPlaces {
 		return nil, err
 	}
-	appended, err := f.wholeFrom(next, last)
+	appended, err := f.findNextIntactTime(next, last)
 	if err != nil || appended == 0 {
 		return nil, err
 	}
@@ -55,65 +55,65 @@ func (f *sources) lostAt(t *segment.Tally, last place) ([]reader.Batch, error) {
 	var out []reader.Batch
 	for ; n > 0; n-- {
 		p := metadata.LostPlace{Pos: at.pos, Bytes: uint32(size / n), Base: at.end.Next(), Records: uint32(records / uint64(n)), Appended: max(appended, t.LastAppend)}
-		b, err := standIn(p)
+		b, err := makePlaceholder(p)
 		if err != nil {
 			return nil, err
 		}
 		i, _ := slices.BinarySearchFunc(f.lost, p, func(a, b metadata.LostPlace) int { return int(a.Pos - b.Pos) })
 		f.lost = slices.Insert(f.lost, i, p)
 		out = append(out, b...)
-		at, size, records = place{at.pos + int64(p.Bytes), storage.EndAfter(p.Base, uint64(p.Records))}, size-int64(p.Bytes), records-uint64(p.Records)
+		at, size, records = boundary{at.pos + int64(p.Bytes), storage.EndAfter(p.Base, uint64(p.Records))}, size-int64(p.Bytes), records-uint64(p.Records)
 	}
 	return out, nil
 }
 
-// wholeFrom is when the first whole batch from a boundary on was appended, and 0 if there is none. A lost place has its time: who begins at a time in between, or with that
+// findNextIntactTime is when the first whole batch from a boundary on was appended, and 0 if there is none. A lost place has its time: who begins at a time in between, or with that
 // batch, finds the place and is told of it.
-func (f *sources) wholeFrom(at, last place) (storage.Time, error) {
+func (f *sources) findNextIntactTime(at, last boundary) (storage.Time, error) {
 	if at.pos <= f.next.pos { // found for the place before
 		return f.next.appended, nil
 	}
 	for at.pos < last.pos {
-		got, err := f.batchesAt(at.pos, at.end, last.end)
+		got, err := f.readBatchesAt(at.pos, at.end, last.end)
 		if err == nil && len(got) > 0 {
-			f.next = whole{at.pos, got[0].Header.AppendTime}
+			f.next = intactBatch{at.pos, got[0].Header.AppendTime}
 			return f.next.appended, nil
 		}
 		if err == nil {
-			at, err = f.resume(at, last)
+			at, err = f.findResumePoint(at, last)
 		}
 		if err != nil {
 			return 0, err
 		}
 	}
-	f.next = whole{pos: last.pos}
+	f.next = intactBatch{pos: last.pos}
 	return 0, nil
 }
 
-// whole is a batch that is: where it begins, and when it was appended.
-type whole struct {
+// intactBatch is a batch that is: where it begins, and when it was appended.
+type intactBatch struct {
 	pos      int64
 	appended storage.Time
 }
 
-// resume is the nearest boundary behind a batch that nobody has, from which batches go on; last if there is none.
-func (f *sources) resume(at, last place) (place, error) {
+// findResumePoint is the nearest boundary behind a batch that nobody has, from which batches go on; last if there is none.
+func (f *sources) findResumePoint(at, last boundary) (boundary, error) {
 	for _, c := range f.copies { // mostly only the payload is damaged
-		data, err := f.get(c, at.pos, batch.HeaderSize)
+		data, err := f.readSource(c, at.pos, batch.HeaderSize)
 		if c.object && errors.Is(err, storage.ErrUnavailable) {
 			return last, err
 		}
-		if next, ok := nextPlace(data, at, last); err == nil && ok {
+		if next, ok := nextBoundary(data, at, last); err == nil && ok {
 			return next, nil
 		}
 	}
 	for from := at.pos + 1; from < last.pos; from += searchStep {
 		for _, c := range f.copies {
-			data, err := f.piece(c, from, min(searchStep+searchAhead, last.pos-from))
+			data, err := f.readFull(c, from, min(searchStep+searchAhead, last.pos-from))
 			if c.object && errors.Is(err, storage.ErrUnavailable) {
 				return last, err
 			}
-			if next, ok := search(data, from, at, last); err == nil && ok {
+			if next, ok := searchBoundary(data, from, at, last); err == nil && ok {
 				return next, nil
 			}
 		}
@@ -121,10 +121,10 @@ func (f *sources) resume(at, last place) (place, error) {
 	return last, nil
 }
 
-// piece is n bytes of a source, which gives less at a time.
-func (f *sources) piece(c source, pos, n int64) (out []byte, err error) {
+// readFull is n bytes of a source, which gives less at a time.
+func (f *sources) readFull(c source, pos, n int64) (out []byte, err error) {
 	for int64(len(out)) < n {
-		data, err := f.get(c, pos+int64(len(out)), int(min(page, n-int64(len(out)))))
+		data, err := f.readSource(c, pos+int64(len(out)), int(min(pageBytes, n-int64(len(out)))))
 		if err != nil || len(data) == 0 {
 			return out, err
 		}
@@ -133,16 +133,16 @@ func (f *sources) piece(c source, pos, n int64) (out []byte, err error) {
 	return out, nil
 }
 
-// nextPlace is the boundary behind the batch at a place whose header begins data.
-func nextPlace(data []byte, at, last place) (place, bool) {
+// nextBoundary is the boundary behind the batch at a place whose header begins data.
+func nextBoundary(data []byte, at, last boundary) (boundary, bool) {
 	h, err := batch.ParseHeader(data)
-	next := place{at.pos + int64(h.Size()), h.End()}
+	next := boundary{at.pos + int64(h.Size()), h.End()}
 	return next, err == nil && storage.EndBefore(h.Base) == at.end && next.pos <= last.pos && next.end <= last.end && (next.pos == last.pos) == (next.end == last.end)
 }
 
-// search is the first boundary in the first searchStep bytes of data, which lie at from, behind damage at a place. A record may hold batches itself. So one counts only if
+// searchBoundary is the first boundary in the first searchStep bytes of data, which lie at from, behind damage at a place. A record may hold batches itself. So one counts only if
 // headers lead from it to the end of the data, or further than any record reaches.
-func search(data []byte, from int64, at, last place) (place, bool) {
+func searchBoundary(data []byte, from int64, at, last boundary) (boundary, bool) {
 	magic := binary.LittleEndian.AppendUint32(nil, batch.Magic)
 	for i := 0; i < min(len(data), searchStep); i++ {
 		k := bytes.Index(data[i:], magic)
@@ -154,11 +154,11 @@ func search(data []byte, from int64, at, last place) (place, bool) {
 		if err != nil || storage.EndBefore(h.Base) <= at.end {
 			continue
 		}
-		first := place{from + int64(i), storage.EndBefore(h.Base)}
+		first := boundary{from + int64(i), storage.EndBefore(h.Base)}
 		next, ok := first, true
 		for ok && next.pos < last.pos {
 			was := next.pos
-			next, ok = nextPlace(data[min(next.pos-from, int64(len(data))):], next, last)
+			next, ok = nextBoundary(data[min(next.pos-from, int64(len(data))):], next, last)
 			if ok && was-first.pos > storage.MaxRecordBytes {
 				return first, true
 			}
@@ -167,5 +167,5 @@ func search(data []byte, from int64, at, last place) (place, bool) {
 			return first, true
 		}
 	}
-	return place{}, false
+	return boundary{}, false
 }

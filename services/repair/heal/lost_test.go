@@ -14,7 +14,7 @@ import (
 )
 
 // cuts is a sealed segment of which some records hold the files of segments, with where each of its batches begins, and the end.
-func cuts(t *testing.T, n int) (segmenttest.Sealed, []place) {
+func cuts(t *testing.T, n int) (segmenttest.Sealed, []boundary) {
 	t.Helper()
 	h := segment.Header{ID: id, Topic: "t", CreateTime: 1}
 	file, err := h.Encode()
@@ -22,7 +22,7 @@ func cuts(t *testing.T, n int) (segmenttest.Sealed, []place) {
 		t.Fatal(err)
 	}
 	tally := segment.NewTally(h, len(file))
-	at := []place{{tally.Pos, tally.End}}
+	at := []boundary{{tally.Pos, tally.End}}
 	for i := range n {
 		var b batch.Builder
 		for k := range 3 {
@@ -46,7 +46,7 @@ func cuts(t *testing.T, n int) (segmenttest.Sealed, []place) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		file, at = append(file, raw...), append(at, place{tally.Pos, tally.End})
+		file, at = append(file, raw...), append(at, boundary{tally.Pos, tally.End})
 	}
 	return segmenttest.Sealed{File: append(file, tally.Footer()...), End: tally.End, Bytes: tally.Pos, Digest: tally.Digest}, at
 }
@@ -136,7 +136,7 @@ func TestSilentBrokerIsNamed(t *testing.T) {
 	seg := &metadata.Segment{ID: id, State: metadata.SegmentSealed, End: made.End, DataBytes: uint64(made.Bytes), Digest: made.Digest, Object: &metadata.Object{Attempt: 1},
 		Replicas: []storage.BrokerID{2}}
 	got, err := b.Assemble(t.Context(), seg)
-	if err != nil || len(got.Lost) != 1 || !slices.Equal(got.Silent, []storage.BrokerID{2}) {
+	if err != nil || len(got.Lost) != 1 || !slices.Equal(got.Unreachable, []storage.BrokerID{2}) {
 		t.Errorf("%+v, %v", got, err)
 	}
 }
@@ -154,7 +154,7 @@ func TestManyAreLost(t *testing.T) {
 		return data, nil
 	}}}}
 	tally := segment.NewTally(segment.Header{}, 100)
-	got, err := f.lostAt(&tally, place{30<<20 + 400, 625_000})
+	got, err := f.markLost(&tally, boundary{30<<20 + 400, 625_000})
 	if err != nil || len(got) != 8 || got[0].Header.Base != 0 || got[7].Header.End() != 500_000 {
 		t.Fatalf("%d batches, %v", len(got), err)
 	}

@@ -18,8 +18,8 @@ import (
 // finishEvery is how often a broker looks at its own replicas though nothing has changed.
 const finishEvery = 5 * time.Second
 
-// finishAtOnce are so many replicas at a time: one that is brought to its end from another broker takes long, and appends wait for the outcome of others.
-const finishAtOnce = 8
+// finishConcurrency are so many replicas at a time: one that is brought to its end from another broker takes long, and appends wait for the outcome of others.
+const finishConcurrency = 8
 
 // FinishLoop keeps what lies on this broker's disk as recorded: on every change, and every few seconds.
 func (u *Upkeep) FinishLoop(ctx context.Context) {
@@ -47,14 +47,14 @@ func (u *Upkeep) Settled() bool { return u.settled.Load() }
 // one of an abandoned segment is dropped. What no record speaks of is left alone.
 func (u *Upkeep) Finish(ctx context.Context) {
 	var g errgroup.Group
-	g.SetLimit(finishAtOnce)
+	g.SetLimit(finishConcurrency)
 	for _, id := range u.deps.Store.Live() {
-		g.Go(func() error { u.finishOne(ctx, id); return nil })
+		g.Go(func() error { u.finishReplica(ctx, id); return nil })
 	}
 	_ = g.Wait()
 }
 
-func (u *Upkeep) finishOne(ctx context.Context, id storage.SegmentID) {
+func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) {
 	t, ok := u.deps.ControlPlane.CachedTopicByUID(id.Range.Topic)
 	if !ok || t.State == metadata.TopicDeleting {
 		return
@@ -66,14 +66,14 @@ func (u *Upkeep) finishOne(ctx context.Context, id storage.SegmentID) {
 	var err error
 	switch seg.State {
 	case metadata.SegmentSealed:
-		err = u.finish(ctx, seg)
+		err = u.sealReplica(ctx, seg)
 	case metadata.SegmentAbandoned:
-		u.deps.Local.Doubt(id, seg.End) // nothing is in it: what waits here is refused, and goes to the next one
+		u.deps.Local.ResolveAsUnknown(id, seg.End) // nothing is in it: what waits here is refused, and goes to the next one
 		err = u.deps.Own.Drop(ctx, id)
 	case metadata.SegmentOpen:
 		switch {
 		case u.deps.Local.Fenced(id): // by a pass that has not recorded a seal: it is at work, or nobody goes on with it
-			u.deps.AskPass(id, replication.ReasonFenced)
+			u.deps.RequestSeal(id, replication.ReasonFenced)
 		case seg.Primary() != u.deps.Self && slices.Contains(seg.Replicas, u.deps.Self):
 			err = u.deps.Local.Rejoin(ctx, id) // after a restart; else it costs nothing
 		}
@@ -90,15 +90,15 @@ func (u *Upkeep) finishOne(ctx context.Context, id storage.SegmentID) {
 	}
 }
 
-// finish seals the own replica at the recorded end. One that no pass has fenced is fenced first: the record says that it is closed. One that is
+// sealReplica seals the own replica at the recorded end. One that no pass has fenced is fenced first: the record says that it is closed. One that is
 // short is brought to the end from another copy.
-func (u *Upkeep) finish(ctx context.Context, seg *metadata.Segment) error {
+func (u *Upkeep) sealReplica(ctx context.Context, seg *metadata.Segment) error {
 	end, _, digest := seg.Remaining()
 	if !seg.HasData() { // everything was given up: there is nothing that this copy could hold
 		return u.deps.Own.Drop(ctx, seg.ID)
 	}
 	if seg.Thin || seg.SealReason == metadata.SealOperator {
-		u.deps.Local.Doubt(seg.ID, end)
+		u.deps.Local.ResolveAsUnknown(seg.ID, end)
 	}
 	err := u.deps.Own.Seal(ctx, seg.ID, end, digest)
 	if errors.Is(err, storage.ErrConflict) {

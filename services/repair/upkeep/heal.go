@@ -18,12 +18,12 @@ import (
 
 const (
 	healEvery = 5 * time.Second
-	// healLatest is how long a broker with very many copies rests between two looks.
-	healLatest = time.Minute
-	// healSoon is the same after a look that found something to do: more of it may be waiting.
-	healSoon = 500 * time.Millisecond
-	// healPatience bounds one copy.
-	healPatience = 10 * time.Minute
+	// maxHealInterval is how long a broker with very many copies rests between two looks.
+	maxHealInterval = time.Minute
+	// busyHealInterval is the same after a look that found something to do: more of it may be waiting.
+	busyHealInterval = 500 * time.Millisecond
+	// healTimeout bounds one copy.
+	healTimeout = 10 * time.Minute
 	// scrubRate is how many bytes a second are read to find rot.
 	scrubRate  = 16 << 20
 	scrubPause = time.Minute // between two rounds
@@ -49,14 +49,14 @@ func (u *Upkeep) Damaged(id storage.SegmentID) {
 	}
 }
 
-// later has a copy that could not be healed looked at with the next round, which nothing hastens.
-func (s *suspects) later(id storage.SegmentID) {
+// retryLater has a copy that could not be healed looked at with the next round, which nothing hastens.
+func (s *suspects) retryLater(id storage.SegmentID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.ids[id] = true
 }
 
-func (s *suspects) take() map[storage.SegmentID]bool {
+func (s *suspects) takeAll() map[storage.SegmentID]bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	out := s.ids
@@ -75,26 +75,26 @@ func (u *Upkeep) healLoop(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-next.C:
-			if u.healed && u.records() == seen && time.Since(looked) < healLatest {
+			if u.healed && u.hashTopicVersions() == seen && time.Since(looked) < maxHealInterval {
 				next.Reset(healEvery)
 				continue
 			}
 		case <-u.suspects.wake:
 		}
 		began := time.Now()
-		looked, seen = began, u.records()
+		looked, seen = began, u.hashTopicVersions()
 		wait := healEvery
 		if u.Heal(ctx) {
-			wait = healSoon
+			wait = busyHealInterval
 		} else if u.healed {
-			wait = pause.After(time.Since(began), healEvery, healLatest)
+			wait = pause.ScanInterval(time.Since(began), healEvery, maxHealInterval)
 		}
 		next.Reset(wait)
 	}
 }
 
-// records stands for the versions of all topics: as long as it is the same, nothing is recorded that was not when the copies were last looked at.
-func (u *Upkeep) records() (sum uint64) {
+// hashTopicVersions stands for the versions of all topics: as long as it is the same, nothing is recorded that was not when the copies were last looked at.
+func (u *Upkeep) hashTopicVersions() (sum uint64) {
 	for t := range u.deps.Topics {
 		sum += xxhash.Sum64(binary.LittleEndian.AppendUint64(t.UID[:], t.MetaVersion))
 	}
@@ -103,13 +103,13 @@ func (u *Upkeep) records() (sum uint64) {
 
 // Heal is one look at the own copies. It reports whether a copy came.
 func (u *Upkeep) Heal(ctx context.Context) (came bool) {
-	damaged := u.suspects.take()
+	damaged := u.suspects.takeAll()
 	u.healed = false
 	here, err := u.deps.Store.List()
 	if err != nil {
 		u.deps.Logger.WarnContext(ctx, "own copies cannot be listed", "error", err)
 		for id := range damaged { // nobody tells of them again
-			u.suspects.later(id)
+			u.suspects.retryLater(id)
 		}
 		return false
 	}
@@ -129,7 +129,7 @@ func (u *Upkeep) Heal(ctx context.Context) (came bool) {
 		case (mine || comes) && (!held[seg.ID] || damaged[seg.ID]), comes:
 			repairs = append(repairs, repair{t, seg, comes})
 			found = true
-		case !mine && !comes && held[seg.ID] && u.recordedElsewhere(ctx, t, seg.ID): // that fact condemns what is here
+		case !mine && !comes && held[seg.ID] && u.confirmReassigned(ctx, t, seg.ID): // that fact condemns what is here
 			found = true
 			if err := u.deps.Own.Drop(ctx, seg.ID); err != nil && ctx.Err() == nil {
 				u.deps.Logger.WarnContext(ctx, "copy that is recorded elsewhere was not removed", "segment", seg.ID.String(), "error", err)
@@ -159,23 +159,23 @@ func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair) (came bool) {
 		if r.seg.Object != nil {
 			tiered = append(tiered, r)
 		} else if ctx.Err() == nil {
-			came = u.healOne(ctx, r.topic, r.seg, r.incoming) || came
+			came = u.healReplica(ctx, r.topic, r.seg, r.incoming) || came
 		}
 	}
 	began := time.Now()
 	for _, i := range rand.Perm(len(tiered)) { // one that always fails must not starve the rest
 		if r := tiered[i]; time.Since(began) < healEvery && ctx.Err() == nil {
-			came = u.healOne(ctx, r.topic, r.seg, r.incoming) || came
+			came = u.healReplica(ctx, r.topic, r.seg, r.incoming) || came
 		} else {
-			u.suspects.later(r.seg.ID)
+			u.suspects.retryLater(r.seg.ID)
 		}
 	}
 	return came
 }
 
-// recordedElsewhere reports whether the record of a sealed segment, read anew, names other brokers than this one. What this broker has applied may be of
+// confirmReassigned reports whether the record of a sealed segment, read anew, names other brokers than this one. What this broker has applied may be of
 // before the record named it: after a restart it can be older than what it acted on then.
-func (u *Upkeep) recordedElsewhere(ctx context.Context, t *metadata.Topic, id storage.SegmentID) bool {
+func (u *Upkeep) confirmReassigned(ctx context.Context, t *metadata.Topic, id storage.SegmentID) bool {
 	now, err := u.deps.ControlPlane.ReadTopic(ctx, t.Name)
 	if err != nil || now.UID != t.UID {
 		return false
@@ -184,15 +184,15 @@ func (u *Upkeep) recordedElsewhere(ctx context.Context, t *metadata.Topic, id st
 	return seg != nil && seg.State == metadata.SegmentSealed && !slices.Contains(seg.Replicas, u.deps.Self) && !slices.Contains(seg.Incoming(), u.deps.Self)
 }
 
-// healOne puts a proved copy of one segment here, and has it recorded if it was to come. It reports whether it did.
-func (u *Upkeep) healOne(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, comes bool) bool {
-	work, cancel := context.WithTimeout(ctx, healPatience)
+// healReplica puts a proved copy of one segment here, and has it recorded if it was to come. It reports whether it did.
+func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, comes bool) bool {
+	work, cancel := context.WithTimeout(ctx, healTimeout)
 	defer cancel()
 	if err := u.deps.Copies.Heal(work, seg); err != nil {
 		if ctx.Err() == nil {
 			u.deps.Logger.WarnContext(ctx, "copy is not healed yet", "topic", t.Name, "segment", seg.ID.String(), "error", err)
 		}
-		u.suspects.later(seg.ID)
+		u.suspects.retryLater(seg.ID)
 		return false
 	}
 	if !comes {
@@ -212,7 +212,7 @@ func (u *Upkeep) scrubLoop(ctx context.Context) {
 	for ctx.Err() == nil {
 		for _, seg := range Sealed(u.deps.Topics) {
 			if slices.Contains(seg.Replicas, u.deps.Self) && !slices.Contains(u.deps.Store.Live(), seg.ID) {
-				u.scrub(ctx, seg)
+				u.scrubReplica(ctx, seg)
 			}
 			if ctx.Err() != nil {
 				break
@@ -222,7 +222,7 @@ func (u *Upkeep) scrubLoop(ctx context.Context) {
 	}
 }
 
-func (u *Upkeep) scrub(ctx context.Context, seg *metadata.Segment) {
+func (u *Upkeep) scrubReplica(ctx context.Context, seg *metadata.Segment) {
 	err := u.deps.Copies.CheckCopy(seg, func(n int) error {
 		_ = pause.For(ctx, time.Duration(n)*time.Second/scrubRate)
 		return ctx.Err()

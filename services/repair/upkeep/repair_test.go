@@ -36,7 +36,7 @@ func TestSegmentsWithoutAnObjectAreRepairedFirst(t *testing.T) {
 		if !u.runRepairs(t.Context(), repairs) || len(copies.tried) != 2 || copies.tried[0] != 3 {
 			t.Errorf("tried %v, want segment 3 and then one other", copies.tried)
 		}
-		if left := u.suspects.take(); len(left) != 3 {
+		if left := u.suspects.takeAll(); len(left) != 3 {
 			t.Errorf("left for the next round: %v", left)
 		}
 	})

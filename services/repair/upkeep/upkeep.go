@@ -44,8 +44,8 @@ type Local interface {
 	Rejoin(context.Context, storage.SegmentID) error
 	// Fenced reports whether a replica is fenced and neither sealed nor dropped.
 	Fenced(storage.SegmentID) bool
-	// Doubt leaves appends that wait for the recorded end of a segment without an acknowledgement: too few copies held it.
-	Doubt(storage.SegmentID, storage.End)
+	// ResolveAsUnknown leaves appends that wait for the recorded end of a segment without an acknowledgement: too few copies held it.
+	ResolveAsUnknown(storage.SegmentID, storage.End)
 }
 
 // Copies are the own copies of sealed segments.
@@ -72,7 +72,7 @@ type Deps struct {
 	Local        Local
 	Copies       Copies
 	Store        Store
-	AskPass      func(storage.SegmentID, replication.Reason)
+	RequestSeal  func(storage.SegmentID, replication.Reason)
 	Logger       *slog.Logger
 }
 

@@ -57,7 +57,7 @@ func NewRemote(peers *rpc.Peers, b storage.BrokerID) (*Remote, error) {
 	return &Remote{broker: b, client: intrav1connect.NewReplicaServiceClient(c)}, nil
 }
 
-func (r *Remote) failed(ctx context.Context, err error) error {
+func (r *Remote) wrapError(ctx context.Context, err error) error {
 	return rpc.PeerCallError(ctx, r.broker, err)
 }
 
@@ -68,26 +68,26 @@ func (r *Remote) Open(ctx context.Context, o Open) error {
 		req.Set = append(req.Set, uint64(b))
 	}
 	_, err := r.client.OpenReplica(ctx, req)
-	return r.failed(ctx, err)
+	return r.wrapError(ctx, err)
 }
 
 // Ask is Service.Ask there.
 func (r *Remote) Ask(ctx context.Context, id storage.SegmentID) (serving bool, err error) {
 	res, err := r.client.Ask(ctx, &intrav1.AskRequest{Segment: rpc.SegmentKey(id)})
-	return res.GetServing(), r.failed(ctx, err)
+	return res.GetServing(), r.wrapError(ctx, err)
 }
 
 // Drain is Service.Drain there.
 func (r *Remote) Drain(ctx context.Context, id storage.SegmentID) error {
 	_, err := r.client.Drain(ctx, &intrav1.DrainRequest{Segment: rpc.SegmentKey(id)})
-	return r.failed(ctx, err)
+	return r.wrapError(ctx, err)
 }
 
 // Fence is Service.Fence there. The vote has no header.
 func (r *Remote) Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.Vote, error) {
 	res, err := r.client.Fence(ctx, &intrav1.FenceRequest{Segment: rpc.SegmentKey(id), Header: header})
 	if err != nil {
-		return rangelog.Vote{}, r.failed(ctx, err)
+		return rangelog.Vote{}, r.wrapError(ctx, err)
 	}
 	return rangelog.Vote{End: storage.End(res.GetEnd()), Pos: res.GetBytes(), Digest: storage.Digest(res.GetDigest()),
 		LastAppend: storage.Time(res.GetLastAppend())}, nil
@@ -96,20 +96,20 @@ func (r *Remote) Fence(ctx context.Context, id storage.SegmentID, header []byte)
 // Extend is Service.Extend there.
 func (r *Remote) Extend(ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End) (storage.End, storage.Digest, error) {
 	res, err := r.client.Extend(ctx, &intrav1.ExtendRequest{Segment: rpc.SegmentKey(id), Holder: uint64(holder), End: uint64(end)})
-	return storage.End(res.GetEnd()), storage.Digest(res.GetDigest()), r.failed(ctx, err)
+	return storage.End(res.GetEnd()), storage.Digest(res.GetDigest()), r.wrapError(ctx, err)
 }
 
 // Seal is Service.Seal there.
 func (r *Remote) Seal(ctx context.Context, id storage.SegmentID, end storage.End, digest storage.Digest) error {
 	_, err := r.client.Seal(ctx, &intrav1.SealRequest{Segment: rpc.SegmentKey(id), End: uint64(end), Digest: uint64(digest)})
-	return r.failed(ctx, err)
+	return r.wrapError(ctx, err)
 }
 
 // SealedAt is the end at which the copy there is sealed, whole; 0: it is not.
 func (r *Remote) SealedAt(ctx context.Context, id storage.SegmentID) (storage.End, error) {
 	res, err := r.client.Copy(ctx, &intrav1.CopyRequest{Segment: rpc.SegmentKey(id)})
 	if err != nil || res.GetState() != "sealed" || res.GetDamaged() {
-		return 0, r.failed(ctx, err)
+		return 0, r.wrapError(ctx, err)
 	}
 	return storage.End(res.GetEnd()), nil
 }
@@ -117,14 +117,14 @@ func (r *Remote) SealedAt(ctx context.Context, id storage.SegmentID) (storage.En
 // Drop is Service.Drop there.
 func (r *Remote) Drop(ctx context.Context, id storage.SegmentID) error {
 	_, err := r.client.Drop(ctx, &intrav1.DropRequest{Segment: rpc.SegmentKey(id)})
-	return r.failed(ctx, err)
+	return r.wrapError(ctx, err)
 }
 
 // Read returns verified batches of the copy there; with open, end is what is committed.
 func (r *Remote) Read(ctx context.Context, req *intrav1.ReadRequest) (batches []reader.Batch, end storage.End, err error) {
 	res, err := r.client.Read(ctx, req)
 	if err != nil {
-		return nil, 0, r.failed(ctx, err)
+		return nil, 0, r.wrapError(ctx, err)
 	}
 	for _, b := range res.GetBatches() {
 		h, err := batch.Verify(b) // checked at every hop
@@ -139,26 +139,26 @@ func (r *Remote) Read(ctx context.Context, req *intrav1.ReadRequest) (batches []
 // Tail waits there until more than beyond is committed.
 func (r *Remote) Tail(ctx context.Context, req *intrav1.TailRequest) (storage.End, error) {
 	res, err := r.client.Tail(ctx, req)
-	return storage.End(res.GetCommitted()), r.failed(ctx, err)
+	return storage.End(res.GetCommitted()), r.wrapError(ctx, err)
 }
 
 // OffsetAt is Service.OffsetAt there.
 func (r *Remote) OffsetAt(ctx context.Context, id storage.SegmentID, at storage.Time) (storage.Offset, error) {
 	res, err := r.client.OffsetAt(ctx, &intrav1.OffsetAtRequest{Segment: rpc.SegmentKey(id), Time: int64(at)})
-	return storage.Offset(res.GetOffset()), r.failed(ctx, err)
+	return storage.Offset(res.GetOffset()), r.wrapError(ctx, err)
 }
 
 // ReadRaw returns up to n bytes of a sealed copy there from pos on, and how many it has. Nothing of it is verified.
 func (r *Remote) ReadRaw(ctx context.Context, id storage.SegmentID, pos int64, n int) (data []byte, total int64, err error) {
 	res, err := r.client.ReadRaw(ctx, &intrav1.ReadRawRequest{Segment: rpc.SegmentKey(id), Position: pos, MaxBytes: uint32(n)})
-	return res.GetData(), res.GetTotal(), r.failed(ctx, err)
+	return res.GetData(), res.GetTotal(), r.wrapError(ctx, err)
 }
 
 // Prefix is Service.Prefix there.
 func (r *Remote) Prefix(ctx context.Context, id storage.SegmentID, limit storage.End) (Prefix, error) {
 	res, err := r.client.Prefix(ctx, &intrav1.PrefixRequest{Segment: rpc.SegmentKey(id), Limit: uint64(limit)})
 	if err != nil {
-		return Prefix{}, r.failed(ctx, err)
+		return Prefix{}, r.wrapError(ctx, err)
 	}
 	return Prefix{
 		Found: res.GetFound(), Fault: res.GetFault(),
@@ -169,13 +169,13 @@ func (r *Remote) Prefix(ctx context.Context, id storage.SegmentID, limit storage
 // ClearFailed is Service.ClearFailed there.
 func (r *Remote) ClearFailed(ctx context.Context) error {
 	_, err := r.client.ClearFailed(ctx, &intrav1.ClearFailedRequest{})
-	return r.failed(ctx, err)
+	return r.wrapError(ctx, err)
 }
 
 // SeeObject reports whether that broker sees an object of a segment in its bucket. If it does not and replace is set, it is to have it uploaded anew from its copy.
 func (r *Remote) SeeObject(ctx context.Context, id storage.SegmentID, attempt uint32, replace bool) (bool, error) {
 	res, err := r.client.SeeObject(ctx, &intrav1.SeeObjectRequest{Segment: rpc.SegmentKey(id), Attempt: attempt, Replace: replace})
-	return res.GetSeen(), r.failed(ctx, err)
+	return res.GetSeen(), r.wrapError(ctx, err)
 }
 
 // Appended says where a batch went.

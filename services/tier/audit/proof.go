@@ -106,14 +106,14 @@ func (s *Service) Stored(ctx context.Context, seg *metadata.Segment) error {
 	if err != nil {
 		return err
 	}
-	if b.Looks.Waits(time.Now()) {
+	if b.Looks.IsOpen(time.Now()) {
 		return fmt.Errorf("bucket %s has not answered a moment ago: %w", b.URL, storage.ErrUnavailable)
 	}
 	info, err := b.Head(ctx, s.buckets.Key(seg))
 	if silent(err) && ctx.Err() == nil {
-		b.Looks.Failed(time.Now(), err) // else copies behind objects of other buckets would wait for each that lies here
+		b.Looks.Trip(time.Now(), err) // else copies behind objects of other buckets would wait for each that lies here
 	} else {
-		b.Looks.Worked()
+		b.Looks.Reset()
 	}
 	if err == nil && info.Size != int64(seg.Object.Bytes) {
 		err = objectstore.Fail("head", s.buckets.Key(seg), objectstore.ErrRange, nil)
@@ -153,7 +153,7 @@ func (s *Service) readable(ctx context.Context, b *buckets.Bucket, seg *metadata
 		return fmt.Errorf("%w: %w", storage.ErrCorrupt, err)
 	}
 	if ctx.Err() == nil && !errors.Is(err, storage.ErrCorrupt) {
-		b.Reads.Failed(time.Now(), err)
+		b.Reads.Trip(time.Now(), err)
 	}
 	return err
 }

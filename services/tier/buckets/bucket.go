@@ -103,14 +103,14 @@ type Hasty struct{ *Bucket }
 
 // Head implements objectstore.Bucket.
 func (h Hasty) Head(ctx context.Context, key string) (objectstore.Info, error) {
-	if h.silence.Waits(time.Now()) {
-		return objectstore.Info{}, h.silence.Why()
+	if h.silence.IsOpen(time.Now()) {
+		return objectstore.Info{}, h.silence.LastError()
 	}
 	asked, cancel := context.WithTimeout(ctx, hastyPatience)
 	defer cancel()
 	info, err := h.Bucket.Head(asked, key)
 	if errors.Is(err, objectstore.ErrUnavailable) && ctx.Err() == nil {
-		h.silence.Failed(time.Now(), err)
+		h.silence.Trip(time.Now(), err)
 	}
 	return info, err
 }

@@ -112,7 +112,7 @@ func (bs *Buckets) Read(ctx context.Context, seg *metadata.Segment, from storage
 	got, err := b.Cold.Read(ctx, o, from, limit, maxBytes, alloc)
 	if err != nil {
 		if ctx.Err() == nil {
-			b.Reads.Failed(time.Now(), err)
+			b.Reads.Trip(time.Now(), err)
 		}
 		bs.deps.Suspect(ctx, seg, err)
 		if errors.Is(err, storage.ErrUnavailable) {
@@ -120,7 +120,7 @@ func (bs *Buckets) Read(ctx context.Context, seg *metadata.Segment, from storage
 		}
 		return nil, err
 	}
-	b.Reads.Worked()
+	b.Reads.Reset()
 	if pace, near := b.Cold.NearEnd(o, got[len(got)-1].Header.End().Next()); near {
 		bs.readAhead(ctx, seg, pace)
 	}

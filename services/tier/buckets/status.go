@@ -54,7 +54,7 @@ func (bs *Buckets) known() (out []Status) {
 		if bs.topics.Place(at.URL) != at {
 			continue // it has moved since
 		}
-		st := Status{URL: at.URL, Cold: b.Cold.Stats(), Failing: text(b.Writes.Why()), ReadFault: text(b.Reads.Why())}
+		st := Status{URL: at.URL, Cold: b.Cold.Stats(), Failing: text(b.Writes.LastError()), ReadFault: text(b.Reads.LastError())}
 		if b.Taken() {
 			st.Fault = claim.ErrTaken.Error() + ": " + claim.Help
 		} else if b.Hangs(time.Now()) {

@@ -47,7 +47,7 @@ func (s *Service) settleCluster(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if b.Writes.Waits(time.Now()) || s.buckets.Lost(b.URL) {
+	if b.Writes.IsOpen(time.Now()) || s.buckets.Lost(b.URL) {
 		return nil
 	}
 	brokers, err := s.recordBrokers(ctx, b)
@@ -55,7 +55,7 @@ func (s *Service) settleCluster(ctx context.Context) error {
 		err = s.putCluster(ctx, b, st)
 	}
 	if err != nil {
-		b.Writes.Failed(time.Now(), err)
+		b.Writes.Trip(time.Now(), err)
 		return err
 	}
 	s.settler.cluster, s.settler.brokers = done, brokers

@@ -109,7 +109,7 @@ func (s *Service) settleAll(ctx context.Context, at root.Place, q *queue) {
 		} else {
 			delete(u.topics, uid)
 		}
-		tell := err != nil && ctx.Err() == nil && time.Since(u.told) > pause.TellAgain
+		tell := err != nil && ctx.Err() == nil && time.Since(u.told) > pause.WarnInterval
 		if tell {
 			u.told = time.Now()
 		}

@@ -65,7 +65,7 @@ func (s *Service) settleTopic(ctx context.Context, t *metadata.Topic, known map[
 				known[at] = written{version: latest.MetaVersion, at: now, starts: startsOf(latest)}
 			}
 			if b, berr := s.buckets.Get(ctx, at.URL); at != own && berr == nil {
-				b.Left.After(time.Now(), errs[i])
+				b.Left.Observe(time.Now(), errs[i])
 			}
 		}
 		return errors.Join(errs...)
@@ -153,11 +153,11 @@ func (s *Service) mentions(ctx context.Context, at root.Place, uid storage.Topic
 	if err != nil {
 		return false, err
 	}
-	if b.Left.Waits(time.Now()) {
+	if b.Left.IsOpen(time.Now()) {
 		return false, errLeftAlone
 	}
 	versions, err := manifest.Versions(ctx, b, manifest.Ref{Cluster: s.buckets.Cluster, Topic: uid})
-	b.Left.After(time.Now(), err)
+	b.Left.Observe(time.Now(), err)
 	return len(versions) > 0, err
 }
 
@@ -167,7 +167,7 @@ func (s *Service) answers(ctx context.Context, at root.Place) error {
 	if err != nil {
 		return err
 	}
-	if b.Left.Waits(time.Now()) {
+	if b.Left.IsOpen(time.Now()) {
 		return errLeftAlone
 	}
 	return b.May()

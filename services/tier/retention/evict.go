@@ -29,7 +29,7 @@ func (s *Service) evictLoop(ctx context.Context) {
 			if ctx.Err() != nil {
 				return
 			}
-			if now := time.Now(); err != nil && !errors.Is(err, storage.ErrConflict) && !errors.Is(err, claim.ErrWaiting) && now.Sub(told) > pause.TellAgain {
+			if now := time.Now(); err != nil && !errors.Is(err, storage.ErrConflict) && !errors.Is(err, claim.ErrWaiting) && now.Sub(told) > pause.WarnInterval {
 				told = now
 				s.log.WarnContext(ctx, "a local copy stays that need not be here", "topic", t.Name, "segment", seg.ID.String(), "error", err)
 			}
@@ -74,7 +74,7 @@ func (s *Service) roomLoop(ctx context.Context) {
 // While tiering is paused it only says that the disk needs some.
 func (s *Service) MakeRoom(ctx context.Context, room uint64) {
 	if s.topics.Paused() {
-		if now := time.Now(); now.Sub(s.toldFull) > pause.TellAgain {
+		if now := time.Now(); now.Sub(s.toldFull) > pause.WarnInterval {
 			s.toldFull = now
 			s.log.WarnContext(ctx, "the disk needs room, and local copies stay on it while tiering is paused", "needed", room, "what_to_do", "malachi tiering resume")
 		}

@@ -77,7 +77,7 @@ func (s *Service) keepLoop(ctx context.Context) {
 		if !s.topics.Leads(t.UID) {
 			return
 		}
-		if err := s.keep(ctx, t); err != nil && ctx.Err() == nil && time.Since(s.told) > pause.TellAgain {
+		if err := s.keep(ctx, t); err != nil && ctx.Err() == nil && time.Since(s.told) > pause.WarnInterval {
 			s.told = time.Now()
 			s.log.WarnContext(ctx, "tiers of a topic are not as its policy says yet", "topic", t.Name, "error", err)
 		}

@@ -224,7 +224,7 @@ func (s *Service) sweepLocalLoop(ctx context.Context) {
 	for wait := localEvery; pause.For(ctx, wait) == nil; {
 		began := time.Now()
 		s.sweepLocal(ctx)
-		wait = pause.After(time.Since(began), localEvery, localLatest)
+		wait = pause.ScanInterval(time.Since(began), localEvery, localLatest)
 	}
 }
 

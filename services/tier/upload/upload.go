@@ -150,13 +150,13 @@ func (s *Service) startUploads(ctx context.Context, running *sync.WaitGroup) {
 		p := s.topics.Policy(j.topic)
 		b, err := s.buckets.Get(ctx, p.Bucket)
 		if err != nil {
-			if now.Sub(u.told) > pause.TellAgain {
+			if now.Sub(u.told) > pause.WarnInterval {
 				u.told = now
 				s.log.WarnContext(ctx, "bucket cannot be used: segments stay local until it can", "bucket", p.Bucket, "error", err)
 			}
 			continue
 		}
-		if b.May() != nil || b.Writes.Waits(now) || !u.take(j.seg.ID, b, now) {
+		if b.May() != nil || b.Writes.IsOpen(now) || !u.take(j.seg.ID, b, now) {
 			continue
 		}
 		running.Go(func() {
@@ -194,7 +194,7 @@ func (s *Service) dueUploads(now time.Time) (due []job) {
 			if j.seg = record.Segment(j.seg.ID); j.seg == nil || j.seg.Object != nil && !j.seg.Outdated() || j.seg.DeleteTime() != 0 {
 				continue
 			}
-			if u.busy[j.seg.ID] == nil && !u.rotten[j.seg.ID].Waits(now) && s.myTurn(j.seg, now) {
+			if u.busy[j.seg.ID] == nil && !u.rotten[j.seg.ID].IsOpen(now) && s.myTurn(j.seg, now) {
 				due = append(due, j)
 				taken++
 			}
@@ -235,7 +235,7 @@ func (s *Service) uploadOne(ctx context.Context, b *buckets.Bucket, t *metadata.
 	}
 	switch {
 	case err == nil:
-		b.Writes.Worked()
+		b.Writes.Reset()
 	case ctx.Err() != nil:
 	case errors.Is(err, storage.ErrConflict), errors.Is(err, storage.ErrUnknownSegment), errors.Is(err, storage.ErrTopicNotFound):
 		s.log.DebugContext(ctx, "upload was overtaken", "segment", seg.ID.String(), "error", err)
@@ -245,10 +245,10 @@ func (s *Service) uploadOne(ctx context.Context, b *buckets.Bucket, t *metadata.
 		s.queue.setBack(seg.ID, time.Now(), err)
 	case errors.Is(err, objectstore.ErrInvalid): // such as a storage class that its policy names: others of the same bucket go on
 		s.queue.refuse(t.UID, time.Now().Add(refusedPause))
-		b.Writes.Told(err)
+		b.Writes.SetError(err)
 		s.log.WarnContext(ctx, "the store does not take a segment as its policy wants it", "topic", t.Name, "segment", seg.ID.String(), "bucket", b.URL, "error", err)
 	default:
-		b.Writes.Failed(time.Now(), err)
+		b.Writes.Trip(time.Now(), err)
 		s.log.WarnContext(ctx, "segment is not in its bucket yet", "topic", t.Name, "segment", seg.ID.String(), "bucket", b.URL, "error", err)
 	}
 	return err == nil
@@ -315,7 +315,7 @@ func (u *queue) setBack(id storage.SegmentID, now time.Time, err error) {
 	if u.rotten[id] == nil {
 		u.rotten[id] = &pause.Breaker{First: rottenFirst, Last: rottenLast}
 	}
-	u.rotten[id].Failed(now, err)
+	u.rotten[id].Trip(now, err)
 }
 
 // forget is for a segment that is not wanted any more. Called with mu held.

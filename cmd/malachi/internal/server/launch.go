@@ -50,7 +50,7 @@ func (l launch) run(ctx context.Context, std terminal.Streams) error {
 			terminal.Say(std.Err, "broker %s was removed from its cluster, as ordered: it has ended. To let this machine join again, empty its data folder %s first.", b.ID(), files.Absolute(l.cfg.Data))
 			return nil
 		}
-		if !errors.Is(err, broker.ErrStartAgain) || ctx.Err() != nil {
+		if !errors.Is(err, broker.ErrRestart) || ctx.Err() != nil {
 			return err
 		}
 		log.Warn("the broker starts again", "because", err)

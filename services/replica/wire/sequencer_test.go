@@ -11,7 +11,7 @@ import (
 // TestTurns: requests of one sender are taken in the order of their numbers; one whose predecessor never comes waits a little and no longer.
 func TestTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var all Turns
+		var all Sequencer
 		var order []int
 		first := all.Enter(t.Context(), 1, 1, 1)
 		go func() {
@@ -28,7 +28,7 @@ func TestTurns(t *testing.T) {
 		}
 		began := time.Now()
 		all.Enter(t.Context(), 1, 1, 9)()
-		if d := time.Since(began); d != TurnWait {
+		if d := time.Since(began); d != ReorderWait {
 			t.Errorf("it waits %v for one that never comes", d)
 		}
 	})
@@ -36,14 +36,14 @@ func TestTurns(t *testing.T) {
 
 // TestTurnsAreBounded: senders are what requests claim to be from. However many there are, only so many are remembered, and who talks all the time is.
 func TestTurnsAreBounded(t *testing.T) {
-	var all Turns
+	var all Sequencer
 	all.Enter(t.Context(), 1, 1, 7)()
-	steady := all.lines[1]
-	for i := range 10 * maxLines {
+	steady := all.senders[1]
+	for i := range 10 * maxSenders {
 		all.Enter(t.Context(), storage.BrokerID(100+i), 1, 1)()
 		all.Enter(t.Context(), 1, 1, uint64(8+i))()
 	}
-	if len(all.lines) > maxLines || all.lines[1] != steady {
-		t.Errorf("%d senders are remembered, the steady one: %v", len(all.lines), all.lines[1] == steady)
+	if len(all.senders) > maxSenders || all.senders[1] != steady {
+		t.Errorf("%d senders are remembered, the steady one: %v", len(all.senders), all.senders[1] == steady)
 	}
 }

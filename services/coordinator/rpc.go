@@ -17,25 +17,25 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// askTime bounds a question to another broker's coordinator where nobody waits for it.
-const askTime = 2 * time.Second
+// sealRequestTimeout bounds a question to another broker's coordinator where nobody waits for it.
+const sealRequestTimeout = 2 * time.Second
 
 // EnsureHead returns the open segment of a range once it is served, asking the topic's coordinator, which may be this broker. Errors:
 // storage.ErrTopicNotFound, ErrStaleRoute (the range owns nothing any more), ErrUnavailable with what the range waits for.
 func (c *Coordinator) EnsureHead(ctx context.Context, uid storage.TopicUID, id storage.RangeID) (*metadata.Segment, error) {
 	for {
-		seg, err := c.ensureAnywhere(ctx, uid, id)
+		seg, err := c.ensureOpenAtCoordinator(ctx, uid, id)
 		if !errors.Is(err, storage.ErrStaleRoute) || ctx.Err() != nil {
 			return seg, err
 		}
-		if _, _, gone := c.find(id); gone != nil {
+		if _, _, gone := c.findActiveRange(id); gone != nil {
 			return nil, gone
 		}
 		_ = pause.For(ctx, 50*time.Millisecond) // the coordinator has changed
 	}
 }
 
-func (c *Coordinator) ensureAnywhere(ctx context.Context, uid storage.TopicUID, id storage.RangeID) (*metadata.Segment, error) {
+func (c *Coordinator) ensureOpenAtCoordinator(ctx context.Context, uid storage.TopicUID, id storage.RangeID) (*metadata.Segment, error) {
 	b, ok := c.deps.ControlPlane.CoordinatorOf(uid)
 	switch {
 	case !ok:
@@ -48,14 +48,14 @@ func (c *Coordinator) ensureAnywhere(ctx context.Context, uid storage.TopicUID, 
 		}
 		return nil, storage.ErrStaleRoute
 	case b == c.cfg.Self:
-		return c.ensureHead(ctx, id)
+		return c.ensureOpenLocally(ctx, id)
 	}
-	client, err := c.client(b)
+	client, err := c.coordinatorClient(b)
 	if err != nil {
 		return nil, err
 	}
 	var res *intrav1.EnsureHeadResponse
-	err = c.ask(ctx, uid, b, func(ctx context.Context) (err error) {
+	err = c.callCoordinator(ctx, uid, b, func(ctx context.Context) (err error) {
 		res, err = client.EnsureHead(ctx, &intrav1.EnsureHeadRequest{Range: rpc.RangeKey(id)})
 		return err
 	})
@@ -65,13 +65,13 @@ func (c *Coordinator) ensureAnywhere(ctx context.Context, uid storage.TopicUID, 
 	return c.awaitSegment(ctx, storage.SegmentID{Range: id, Seq: res.GetSegment()})
 }
 
-// ask calls the coordinator of a topic. The call ends early with storage.ErrStaleRoute when the topic has another one: who is paused or cut off may not answer for long.
-func (c *Coordinator) ask(ctx context.Context, uid storage.TopicUID, b storage.BrokerID, f func(context.Context) error) error {
+// callCoordinator calls the coordinator of a topic. The call ends early with storage.ErrStaleRoute when the topic has another one: who is paused or cut off may not answer for long.
+func (c *Coordinator) callCoordinator(ctx context.Context, uid storage.TopicUID, b storage.BrokerID, f func(context.Context) error) error {
 	elsewhere := func() bool {
 		now, ok := c.deps.ControlPlane.CoordinatorOf(uid)
 		return ok && now != b
 	}
-	call, cancel := context.WithTimeout(ctx, headPatience)
+	call, cancel := context.WithTimeout(ctx, ensureOpenTimeout)
 	defer cancel()
 	c.spawn(func(context.Context) {
 		for pause.For(call, 100*time.Millisecond) == nil {
@@ -103,7 +103,7 @@ func (c *Coordinator) awaitSegment(ctx context.Context, id storage.SegmentID) (*
 	return t.Segment(id), nil
 }
 
-func (c *Coordinator) client(b storage.BrokerID) (intrav1connect.CoordinatorServiceClient, error) {
+func (c *Coordinator) coordinatorClient(b storage.BrokerID) (intrav1connect.CoordinatorServiceClient, error) {
 	conn, err := c.deps.Peers.Client(b)
 	if err != nil {
 		return nil, err
@@ -111,20 +111,20 @@ func (c *Coordinator) client(b storage.BrokerID) (intrav1connect.CoordinatorServ
 	return intrav1connect.NewCoordinatorServiceClient(conn), nil
 }
 
-// requested are the reasons that others may give.
-var requested = []replication.Reason{
+// requestableReasons are the reasons that others may give.
+var requestableReasons = []replication.Reason{
 	replication.ReasonSize, replication.ReasonAge, replication.ReasonPrimaryGone, replication.ReasonFenced, replication.ReasonFailed,
 	replication.ReasonNoQuorum, replication.ReasonDrain, replication.ReasonFlush,
 }
 
-// askEvery bounds how often one segment's coordinator is asked for a pass by this broker.
-const askEvery = 500 * time.Millisecond
+// sealRequestInterval bounds how often one segment's coordinator is asked for a pass by this broker.
+const sealRequestInterval = 500 * time.Millisecond
 
-// AskPass asks the coordinator of a segment, which may be this broker, for a pass. It does not block, and asking again costs nothing.
-func (c *Coordinator) AskPass(id storage.SegmentID, why replication.Reason) {
+// RequestSeal asks the coordinator of a segment, which may be this broker, for a pass. It does not block, and asking again costs nothing.
+func (c *Coordinator) RequestSeal(id storage.SegmentID, why replication.Reason) {
 	c.mu.Lock()
 	now := c.deps.Now()
-	if now.Sub(c.asked[id]) < askEvery {
+	if now.Sub(c.asked[id]) < sealRequestInterval {
 		c.mu.Unlock()
 		return
 	}
@@ -134,51 +134,51 @@ func (c *Coordinator) AskPass(id storage.SegmentID, why replication.Reason) {
 	c.asked[id] = now
 	c.mu.Unlock()
 	c.spawn(func(ctx context.Context) {
-		if err := c.request(ctx, id, why); err != nil && ctx.Err() == nil {
+		if err := c.sendSealRequest(ctx, id, why); err != nil && ctx.Err() == nil {
 			c.log.DebugContext(ctx, "pass not asked for", "segment", id.String(), "reason", string(why), "error", err)
 		}
 	})
 }
 
-func (c *Coordinator) request(ctx context.Context, id storage.SegmentID, why replication.Reason) error {
+func (c *Coordinator) sendSealRequest(ctx context.Context, id storage.SegmentID, why replication.Reason) error {
 	b, ok := c.deps.ControlPlane.CoordinatorOf(id.Range.Topic)
 	if !ok {
 		return storage.ErrUnavailable
 	}
 	if b == c.cfg.Self {
-		return c.requested(id, why, c.cfg.Self)
+		return c.handleSealRequest(id, why, c.cfg.Self)
 	}
-	client, err := c.client(b)
+	client, err := c.coordinatorClient(b)
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, askTime)
+	ctx, cancel := context.WithTimeout(ctx, sealRequestTimeout)
 	defer cancel()
 	_, err = client.RequestPass(ctx, &intrav1.RequestPassRequest{Segment: rpc.SegmentKey(id), Reason: string(why), From: uint64(c.cfg.Self)})
 	return rpc.PeerCallError(ctx, b, err)
 }
 
-// requested begins a pass that a broker has asked for.
-func (c *Coordinator) requested(id storage.SegmentID, why replication.Reason, from storage.BrokerID) error {
-	if !slices.Contains(requested, why) {
+// handleSealRequest begins a pass that a broker has asked for.
+func (c *Coordinator) handleSealRequest(id storage.SegmentID, why replication.Reason, from storage.BrokerID) error {
+	if !slices.Contains(requestableReasons, why) {
 		return fmt.Errorf("reason %.40q: %w", why, storage.ErrInvalid)
 	}
-	if !c.leads(id.Range.Topic) {
+	if !c.isCoordinatorOf(id.Range.Topic) {
 		return fmt.Errorf("topic %s is coordinated elsewhere: %w", id.Range.Topic, storage.ErrStaleRoute)
 	}
 	if !c.stillOpen(id) {
 		return nil
 	}
 	if why == replication.ReasonDrain { // it stops: it may follow, and is no primary
-		c.avoidOn(id.Range, from)
+		c.avoidBrokers(id.Range, from)
 	}
 	if why == replication.ReasonNoQuorum { // a partition may have cut only it: it is not the next primary
-		c.avoidOn(id.Range, from)
+		c.avoidBrokers(id.Range, from)
 	}
 	if why == replication.ReasonPrimaryGone { // somebody reads or writes there
-		c.desk.Want(id.Range)
+		c.sealQueue.Prioritize(id.Range)
 	}
-	c.startPass(id, why)
+	c.startSeal(id, why)
 	return nil
 }
 
@@ -194,10 +194,10 @@ func (s *Server) EnsureHead(ctx context.Context, req *intrav1.EnsureHeadRequest)
 	if err != nil {
 		return nil, err
 	}
-	if !s.c.leads(id.Topic) {
+	if !s.c.isCoordinatorOf(id.Topic) {
 		return nil, fmt.Errorf("topic %s is coordinated elsewhere: %w", id.Topic, storage.ErrStaleRoute)
 	}
-	seg, err := s.c.ensureHead(ctx, id)
+	seg, err := s.c.ensureOpenLocally(ctx, id)
 	if err != nil {
 		return nil, err
 	}
@@ -208,7 +208,7 @@ func (s *Server) EnsureHead(ctx context.Context, req *intrav1.EnsureHeadRequest)
 func (s *Server) RequestPass(_ context.Context, req *intrav1.RequestPassRequest) (*intrav1.RequestPassResponse, error) {
 	id, err := rpc.ParseSegmentKey(req.GetSegment())
 	if err == nil {
-		err = s.c.requested(id, replication.Reason(req.GetReason()), storage.BrokerID(req.GetFrom()))
+		err = s.c.handleSealRequest(id, replication.Reason(req.GetReason()), storage.BrokerID(req.GetFrom()))
 	}
 	if err != nil {
 		return nil, err

@@ -30,7 +30,7 @@ func bubble(t *testing.T, f func(t *testing.T)) {
 // beside runs a pass in the background and returns what tells of its end.
 func beside(c *Coordinator, id storage.SegmentID, why replication.Reason) <-chan error {
 	done := make(chan error, 1)
-	go func() { done <- c.pass(c.ctx, id, why) }()
+	go func() { done <- c.sealSegment(c.ctx, id, why) }()
 	return done
 }
 
@@ -61,7 +61,7 @@ func TestPassOverThree(t *testing.T) {
 			w.Brokers[brokerB].Unreachable = true
 			w.Brokers[brokerC].Vote = rangelog.Vote{End: 12, Pos: 1200, Digest: 12}
 		})
-		if err := c.pass(t.Context(), seg.ID, replication.ReasonFailed); err != nil {
+		if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonFailed); err != nil {
 			t.Fatal(err)
 		}
 		got := w.Segment(seg.ID)
@@ -90,14 +90,14 @@ func TestPassLeavesThePrimaryThatServes(t *testing.T) {
 		c := w.coordinator()
 		seg := w.AddOpen(w.AddTopic("t"), 2, brokerB, brokerA, brokerC)
 		w.Do(func() { w.Brokers[brokerB].Serves = true })
-		if err := c.pass(t.Context(), seg.ID, replication.ReasonPrimaryGone); err != nil {
+		if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonPrimaryGone); err != nil {
 			t.Fatal(err)
 		}
 		if w.Segment(seg.ID).State != metadata.SegmentOpen || w.CountFences() > 0 {
 			t.Fatalf("a segment that is served was closed on suspicion; %d brokers fenced", w.CountFences())
 		}
 		w.Do(func() { w.Brokers[brokerB].Serves = false }) // it is there, and serves something else
-		if err := c.pass(t.Context(), seg.ID, replication.ReasonPrimaryGone); err != nil {
+		if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonPrimaryGone); err != nil {
 			t.Fatal(err)
 		}
 		if w.Segment(seg.ID).State != metadata.SegmentSealed {
@@ -129,7 +129,7 @@ func TestDamagedVoteFillsNoQuorum(t *testing.T) {
 				t.Errorf("blocked by %q", by)
 			}
 			w.Do(func() { w.Brokers[brokerB].Unreachable = false })
-			after(2 * passRetry)
+			after(2 * sealRetryDelay)
 			ended(t, done)
 			if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed || s.End != 10 || s.Digest != 77 {
 				t.Fatalf("recorded %+v", s)
@@ -161,7 +161,7 @@ func TestBlockedRangeIsToldAndComesBack(t *testing.T) {
 			t.Error("a replica was fenced although the answers were not together")
 		}
 		w.Do(func() { w.Brokers[brokerC].Unreachable = false })
-		after(2 * passRetry)
+		after(2 * sealRetryDelay)
 		ended(t, done)
 		if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed {
 			t.Fatalf("recorded %+v", s)
@@ -184,7 +184,7 @@ func TestPassEndsWhenARacerWasFirst(t *testing.T) {
 		done := beside(c, seg.ID, replication.ReasonRestart)
 		after(time.Minute)
 		w.Do(func() { w.Brokers[brokerA].FenceErr, w.Brokers[brokerC].Unreachable = storage.ErrUnavailable, false })
-		after(2 * passRetry) // A and C answer, and A does not vote
+		after(2 * sealRetryDelay) // A and C answer, and A does not vote
 		if by := c.AllBlocked(); len(by) != 1 {
 			t.Fatalf("blocked: %v", by)
 		}
@@ -196,7 +196,7 @@ func TestPassEndsWhenARacerWasFirst(t *testing.T) {
 		nonce, _ := w.NewNonce()
 		w.MustApply(&metadata.SealSegment{TopicName: "t", Topic: seg.ID.Range.Topic, Segment: seg.ID, Nonce: nonce, End: 10, DataBytes: 1000, Digest: 77,
 			Votes: seg.Replicas, Time: 3, Reason: metadata.SealPrimaryRestarted})
-		after(2 * passRetry)
+		after(2 * sealRetryDelay)
 		ended(t, done)
 		if by := c.AllBlocked(); len(by) > 0 {
 			t.Errorf("still blocked: %v", by)
@@ -219,7 +219,7 @@ func TestWhoWaitsForABlockedRangeIsTold(t *testing.T) {
 		if !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), "1 of 3 replicas answer, 2 are needed") {
 			t.Fatalf("the caller is told %v", err)
 		}
-		after(headPatience) // the work of the call that was given up
+		after(ensureOpenTimeout) // the work of the call that was given up
 		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = false, false })
 		head, err := c.EnsureHead(t.Context(), seg.ID.Range.Topic, seg.ID.Range)
 		if err != nil || head.ID.Seq != seg.ID.Seq+1 {
@@ -242,7 +242,7 @@ func TestFewerThanTheQuorumWaitForMore(t *testing.T) {
 			seg := w.AddOpen(w.AddTopic("t"), 3, brokerA, brokerB, brokerC) // acks: all
 			w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = true, true })
 			done := beside(c, seg.ID, replication.ReasonRestart)
-			after(morePatience / 2)
+			after(quorumWait / 2)
 			if w.Segment(seg.ID).State != metadata.SegmentOpen || w.CountFences() > 0 {
 				t.Fatal("it did not wait")
 			}
@@ -251,13 +251,13 @@ func TestFewerThanTheQuorumWaitForMore(t *testing.T) {
 			}
 			if comesBack {
 				w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = false, false })
-				after(3 * passRetry)
+				after(3 * sealRetryDelay)
 				ended(t, done)
 				if w.Brokers[brokerC].Fenced != 1 {
 					t.Error("who came back was not asked")
 				}
 			} else {
-				after(morePatience)
+				after(quorumWait)
 				ended(t, done)
 			}
 			if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed || s.End != 10 || s.Thin == comesBack {
@@ -276,16 +276,16 @@ func TestHangingFenceIsNotWaitedFor(t *testing.T) {
 		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
 		w.Do(func() { w.Brokers[brokerA].Hangs = true })
 		done := beside(c, seg.ID, replication.ReasonNoQuorum)
-		after(fenceChance / 2)
+		after(stragglerWait / 2)
 		if w.Segment(seg.ID).State != metadata.SegmentOpen {
 			t.Error("the third had no chance")
 		}
-		after(fenceChance)
+		after(stragglerWait)
 		ended(t, done)
 		if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed || s.Thin {
 			t.Fatalf("recorded %+v", s)
 		}
-		after(fencePatience)
+		after(fenceTimeout)
 	})
 }
 
@@ -299,7 +299,7 @@ func TestThinSealAcknowledgesNothing(t *testing.T) {
 			c := w.coordinator()
 			seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB)
 			w.Do(func() { w.Brokers[brokerB].Unreachable, w.LiveSegments = alone, []storage.SegmentID{seg.ID} })
-			if err := c.pass(t.Context(), seg.ID, replication.ReasonNoQuorum); err != nil {
+			if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonNoQuorum); err != nil {
 				t.Fatal(err)
 			}
 			w.repair(c).Upkeep.Finish(t.Context())
@@ -323,7 +323,7 @@ func TestAbandonedSegmentRefusesWhatWaits(t *testing.T) {
 			}
 			w.LiveSegments = []storage.SegmentID{seg.ID}
 		})
-		if err := c.pass(t.Context(), seg.ID, replication.ReasonNoQuorum); err != nil {
+		if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonNoQuorum); err != nil {
 			t.Fatal(err)
 		}
 		if s := w.Segment(seg.ID); s.State != metadata.SegmentAbandoned {
@@ -377,7 +377,7 @@ func TestMinReplicas(t *testing.T) {
 			t.Fatal(err)
 		}
 		w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDraining })
-		if why := c.due(w.Topic(topic.UID).Owners()[0], c.known()); why != "" {
+		if why := c.findSealReason(w.Topic(topic.UID).Owners()[0], c.brokersByID()); why != "" {
 			t.Errorf("a head that serves is closed (%s), and no other can be placed", why)
 		}
 	})
@@ -395,7 +395,7 @@ func TestHolderThatCannotShipLosesItsVote(t *testing.T) {
 			w.Brokers[brokerA].ExtendErr = fmt.Errorf("read from C: %w", rpc.ErrHolderFailed)
 			w.Brokers[brokerB].ExtendErr = fmt.Errorf("read from C: %w", rpc.ErrHolderFailed)
 		})
-		if err := c.pass(t.Context(), seg.ID, replication.ReasonFailed); err != nil {
+		if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonFailed); err != nil {
 			t.Fatal(err)
 		}
 		if s := w.Segment(seg.ID); s.End != 10 || s.Digest != 77 {
@@ -442,11 +442,11 @@ func TestNextHeadAvoidsWhoFailed(t *testing.T) {
 			return replication.ReasonFailed
 		},
 		"without a quorum": func(_ *world, c *Coordinator, seg *metadata.Segment) replication.Reason {
-			_ = c.requested(seg.ID, replication.ReasonNoQuorum, brokerB)
+			_ = c.handleSealRequest(seg.ID, replication.ReasonNoQuorum, brokerB)
 			return replication.ReasonNoQuorum
 		},
 		"stops": func(_ *world, c *Coordinator, seg *metadata.Segment) replication.Reason {
-			_ = c.requested(seg.ID, replication.ReasonDrain, brokerB)
+			_ = c.handleSealRequest(seg.ID, replication.ReasonDrain, brokerB)
 			return replication.ReasonDrain
 		},
 	}
@@ -458,7 +458,7 @@ func TestNextHeadAvoidsWhoFailed(t *testing.T) {
 					c := w.coordinator()
 					topic := headed(t, w, brokerB)
 					seg := w.AddOpen(topic, 2, brokerB, brokerA, brokerC)
-					if err := c.pass(t.Context(), seg.ID, fault(w, c, seg)); err != nil {
+					if err := c.sealSegment(t.Context(), seg.ID, fault(w, c, seg)); err != nil {
 						t.Fatal(err)
 					}
 					synctest.Wait()
@@ -472,7 +472,7 @@ func TestNextHeadAvoidsWhoFailed(t *testing.T) {
 						t.Errorf("the next set is %v", next.Replicas)
 					}
 					after(avoidFor + time.Second)
-					if len(c.avoided(seg.ID.Range)) > 0 {
+					if len(c.listAvoided(seg.ID.Range)) > 0 {
 						t.Error("it is avoided for ever")
 					}
 				})
@@ -508,7 +508,7 @@ func TestOpenThatIsNotConfirmedIsPlacedElsewhere(t *testing.T) {
 			t.Errorf("recorded %+v", s)
 		}
 		w.Do(func() { w.Brokers[brokerC].Unreachable = false }) // who is told of the late open
-		after(openAgain)
+		after(openRetryDelay)
 	})
 }
 
@@ -524,7 +524,7 @@ func TestRangeOfAnUnresolvedPolicyGoesOn(t *testing.T) {
 		for _, topic := range []*metadata.Topic{written, fresh} {
 			w.MustApply(&metadata.UpdateTopic{Name: topic.Name, UID: topic.UID, Nonce: metadata.Nonce{9}, ExpectVersion: w.Topic(topic.UID).MetaVersion, Policy: &gone})
 		}
-		if err := c.pass(t.Context(), seg.ID, replication.ReasonSize); err != nil {
+		if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonSize); err != nil {
 			t.Fatal(err)
 		}
 		next := w.Topic(written.UID).Owners()[0].Open
@@ -532,7 +532,7 @@ func TestRangeOfAnUnresolvedPolicyGoesOn(t *testing.T) {
 			t.Fatalf("after %+v comes %+v", seg, next)
 		}
 		r := w.Topic(fresh.UID).Owners()[0]
-		if _, err := c.ensureHead(t.Context(), r.ID); !errors.Is(err, storage.ErrPolicyUnresolved) {
+		if _, err := c.ensureOpenLocally(t.Context(), r.ID); !errors.Is(err, storage.ErrPolicyUnresolved) {
 			t.Fatalf("the first segment: %v", err)
 		}
 		if why := c.Blocked(r.ID); !strings.Contains(why, "POLICY_UNRESOLVED") {
@@ -553,7 +553,7 @@ func TestRangeIsBlockedByWhatIsSoNow(t *testing.T) {
 		}
 		id := topic.Owners()[0].ID
 		bind("gone")
-		if _, err := c.ensureHead(t.Context(), id); !errors.Is(err, storage.ErrPolicyUnresolved) {
+		if _, err := c.ensureOpenLocally(t.Context(), id); !errors.Is(err, storage.ErrPolicyUnresolved) {
 			t.Fatal(err)
 		}
 		w.Do(func() { w.Absent[brokerB], w.Absent[brokerC] = time.Second, time.Second })
@@ -591,7 +591,7 @@ func TestOpenSegmentIsGivenUpOnlyWithoutItsBrokers(t *testing.T) {
 		seg := w.AddOpen(topic, 2, brokerA, brokerB, brokerC)
 		blocked := make(chan error, 1)
 		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = true, true })
-		go func() { blocked <- c.pass(c.ctx, seg.ID, replication.ReasonFailed) }()
+		go func() { blocked <- c.sealSegment(c.ctx, seg.ID, replication.ReasonFailed) }()
 		synctest.Wait() // the pass has seen that both are away
 		giveUp := func(why error) {
 			t.Helper()
@@ -612,7 +612,7 @@ func TestOpenSegmentIsGivenUpOnlyWithoutItsBrokers(t *testing.T) {
 		seg := w.AddOpen(topic, 2, brokerA, brokerB, brokerC)
 		blocked := make(chan error, 1)
 		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = true, true })
-		go func() { blocked <- c.pass(c.ctx, seg.ID, replication.ReasonFailed) }()
+		go func() { blocked <- c.sealSegment(c.ctx, seg.ID, replication.ReasonFailed) }()
 		for _, b := range []storage.BrokerID{brokerB, brokerC} {
 			w.UpdateBroker(b, func(b *root.Broker) { b.State = root.BrokerDecommissioning })
 		}
@@ -642,7 +642,7 @@ func TestDisksThatWereGivenUpBlockNothing(t *testing.T) {
 		topic := w.AddTopic("t")
 		seg := w.AddOpen(topic, 2, brokerA, brokerB, brokerC)
 		w.DeclareLost(brokerC)
-		if err := c.pass(t.Context(), seg.ID, replication.ReasonFailed); err != nil {
+		if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonFailed); err != nil {
 			t.Fatal(err)
 		}
 		if now := w.Segment(seg.ID); now.Loss() != nil {
@@ -651,7 +651,7 @@ func TestDisksThatWereGivenUpBlockNothing(t *testing.T) {
 		topic = w.AddTopic("u")
 		seg = w.AddOpen(topic, 2, brokerA, brokerB, brokerC)
 		w.DeclareLost(brokerB)
-		if err := c.pass(t.Context(), seg.ID, replication.ReasonRestart); err != nil {
+		if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonRestart); err != nil {
 			t.Fatal(err)
 		}
 		if end, _, digest := w.Segment(seg.ID).Remaining(); end != 10 || digest != 77 || w.Segment(seg.ID).Loss() == nil {

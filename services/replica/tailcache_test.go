@@ -39,11 +39,11 @@ func TestTailNeedsNoFile(t *testing.T) {
 	p.late.Store(nil)
 	close(back)
 	c.until("it is written, and let go of", func() bool {
-		p.look()
-		one := p.primary(id)
+		p.runMaintenance()
+		one := p.findPrimary(id)
 		one.mu.Lock()
 		defer one.mu.Unlock()
-		return len(one.fresh.batches) == 0 && one.fresh.bytes == 0
+		return len(one.tailCache.batches) == 0 && one.tailCache.bytes == 0
 	})
 	read("from the file")
 }

@@ -13,13 +13,13 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// nextSet is where the next segment of a range would be opened now, and by which policy. Errors: *placement.Shortage (storage.ErrUnavailable), those of NextPolicy.
-func (c *Coordinator) nextSet(r *metadata.Range) (policy root.Policy, set []storage.BrokerID, err error) {
+// chooseNextReplicas is where the next segment of a range would be opened now, and by which policy. Errors: *placement.Shortage (storage.ErrUnavailable), those of NextPolicy.
+func (c *Coordinator) chooseNextReplicas(r *metadata.Range) (policy root.Policy, set []storage.BrokerID, err error) {
 	if policy, err = c.NextPolicy(r); err != nil {
 		return policy, nil, err
 	}
 	id := storage.SegmentID{Range: r.ID, Seq: r.NextSegment}
-	if set, err = c.place(id, policy); err != nil {
+	if set, err = c.placeSegment(id, policy); err != nil {
 		err = fmt.Errorf("place %s: %w", id, err)
 	}
 	return policy, set, err
@@ -36,7 +36,7 @@ func (c *Coordinator) NextPolicy(r *metadata.Range) (root.Policy, error) {
 	if resolved {
 		return policy, nil
 	}
-	last := lastOf(t, r)
+	last := findLastSegment(t, r)
 	if last == nil {
 		return root.Policy{}, fmt.Errorf("POLICY_UNRESOLVED: topic %s is bound to policy %s: %w", t.Name, t.Policy, storage.ErrPolicyUnresolved)
 	}
@@ -52,8 +52,8 @@ func (c *Coordinator) refreshCache(ctx context.Context, t *metadata.Topic) error
 	return err
 }
 
-// lastOf is the last segment of a range, or before it has one, of those that it follows.
-func lastOf(t *metadata.Topic, r *metadata.Range) *metadata.Segment {
+// findLastSegment is the last segment of a range, or before it has one, of those that it follows.
+func findLastSegment(t *metadata.Topic, r *metadata.Range) *metadata.Segment {
 	seen := map[storage.RangeID]bool{r.ID: true} // after splits and merges there are many ways to the same one
 	for next := []*metadata.Range{r}; len(next) > 0; next = next[1:] {
 		if last := next[0].Last(); last != nil {
@@ -69,18 +69,18 @@ func lastOf(t *metadata.Topic, r *metadata.Range) *metadata.Segment {
 	return nil
 }
 
-func (c *Coordinator) place(id storage.SegmentID, policy root.Policy) ([]storage.BrokerID, error) {
+func (c *Coordinator) placeSegment(id storage.SegmentID, policy root.Policy) ([]storage.BrokerID, error) {
 	least := max(policy.Quorum(), policy.MinReplicas)
 	return placement.Choose(placement.KeyOfSegment(id), c.deps.Brokers(), policy.ReplicationFactor, placement.Rules{
 		SpreadBy: policy.SpreadBy, MinDomains: policy.MinDomains, Hard: policy.Placement == root.PlacementHard,
-		Min: least, Avoid: c.avoided(id.Range),
+		Min: least, Avoid: c.listAvoided(id.Range),
 	})
 }
 
 // avoidFor keeps a broker off a range for a while, as long as others can be had.
 const avoidFor = 30 * time.Second
 
-func (c *Coordinator) avoidOn(id storage.RangeID, brokers ...storage.BrokerID) {
+func (c *Coordinator) avoidBrokers(id storage.RangeID, brokers ...storage.BrokerID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, b := range brokers {
@@ -91,7 +91,7 @@ func (c *Coordinator) avoidOn(id storage.RangeID, brokers ...storage.BrokerID) {
 	}
 }
 
-func (c *Coordinator) avoided(id storage.RangeID) map[storage.BrokerID]bool {
+func (c *Coordinator) listAvoided(id storage.RangeID) map[storage.BrokerID]bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now, out := c.deps.Now(), map[storage.BrokerID]bool{}
@@ -105,14 +105,14 @@ func (c *Coordinator) avoided(id storage.RangeID) map[storage.BrokerID]bool {
 	return out
 }
 
-// notBefore is a creation time at which append times of the range can't fall: now, or the recorded time of the last seal, which is not
+// chooseCreateTime is a creation time at which append times of the range can't fall: now, or the recorded time of the last seal, which is not
 // before its last append; last, if given, is that of the segment being closed.
-func (c *Coordinator) notBefore(t *metadata.Topic, r *metadata.Range, last storage.Time) storage.Time {
-	return max(storage.Time(c.deps.Now().UnixNano()), last, lastSeal(t, r))
+func (c *Coordinator) chooseCreateTime(t *metadata.Topic, r *metadata.Range, last storage.Time) storage.Time {
+	return max(storage.Time(c.deps.Now().UnixNano()), last, findLastSealTime(t, r))
 }
 
-// lastSeal is when the last segment of a range was closed, or before it has one, of those that it follows.
-func lastSeal(t *metadata.Topic, r *metadata.Range) (at storage.Time) {
+// findLastSealTime is when the last segment of a range was closed, or before it has one, of those that it follows.
+func findLastSealTime(t *metadata.Topic, r *metadata.Range) (at storage.Time) {
 	if n := len(r.Closed); n > 0 {
 		return r.Closed[n-1].SealTime
 	}
@@ -124,10 +124,10 @@ func lastSeal(t *metadata.Topic, r *metadata.Range) (at storage.Time) {
 	return at
 }
 
-// nextOpen is the command that opens the next segment of a range at base, on a set that is placed now, with the n and q that the policy means
+// buildOpenCommand is the command that opens the next segment of a range at base, on a set that is placed now, with the n and q that the policy means
 // now. They are recorded with it and never looked up again. Errors: *placement.Shortage (storage.ErrUnavailable), storage.ErrPolicyUnresolved.
-func (c *Coordinator) nextOpen(t *metadata.Topic, r *metadata.Range, base storage.End, at storage.Time) (*metadata.OpenSegment, error) {
-	policy, set, err := c.nextSet(r)
+func (c *Coordinator) buildOpenCommand(t *metadata.Topic, r *metadata.Range, base storage.End, at storage.Time) (*metadata.OpenSegment, error) {
+	policy, set, err := c.chooseNextReplicas(r)
 	if err != nil {
 		return nil, err
 	}

@@ -12,8 +12,8 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// check turns a request into what is to be written. One bad record or batch refuses the request whole, before anything is appended.
-func (s *Service) check(t *metadata.Topic, req *v1.ProduceRequest) ([]*write, error) {
+// parseRequest turns a request into what is to be written. One bad record or batch refuses the request whole, before anything is appended.
+func (s *Service) parseRequest(t *metadata.Topic, req *v1.ProduceRequest) ([]*write, error) {
 	switch {
 	case len(req.GetRecords()) > 0 && len(req.GetBatches()) > 0:
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "send either records or batches, not both")
@@ -34,7 +34,7 @@ func fromBatches(batches [][]byte) ([]*write, error) {
 	for i, b := range batches {
 		h, err := batch.Check(b)
 		if err != nil {
-			return nil, badBatch(i, err)
+			return nil, wrapBatchError(i, err)
 		}
 		if h.Kind != batch.KindData {
 			return nil, rpc.Fail(v1.Reason_INVALID_BATCH, nil, "batch %d is a control batch: only brokers write those", i)
@@ -50,7 +50,7 @@ func fromBatches(batches [][]byte) ([]*write, error) {
 	return writes, nil
 }
 
-func badBatch(i int, err error) error {
+func wrapBatchError(i int, err error) error {
 	reason := v1.Reason_INVALID_BATCH
 	switch {
 	case errors.Is(err, batch.ErrUnknownCodec):
@@ -90,12 +90,12 @@ func fromRecords(t *metadata.Topic, records []*v1.Record, now storage.Time) ([]*
 			writes = append(writes, b.write)
 		}
 		if err := b.Add(&rec, keyless); err != nil {
-			return nil, badRecord(i, err)
+			return nil, wrapRecordError(i, err)
 		}
 		b.write.indexes = append(b.write.indexes, int32(i))
 	}
 	for _, b := range builders {
-		if err := b.finish(); err != nil {
+		if err := b.buildBatch(); err != nil {
 			return nil, err
 		}
 	}
@@ -108,7 +108,7 @@ type builder struct {
 	write *write
 }
 
-func (b *builder) finish() (err error) {
+func (b *builder) buildBatch() (err error) {
 	if b.write.data, err = b.Build(nil, batch.Options{Codec: batch.CodecNone}); err != nil {
 		return err
 	}
@@ -116,7 +116,7 @@ func (b *builder) finish() (err error) {
 	return err
 }
 
-func badRecord(i int, err error) error {
+func wrapRecordError(i int, err error) error {
 	switch {
 	case errors.Is(err, batch.ErrFull):
 		err = fmt.Errorf("the records for one range make a %w", storage.LimitBatch.Exceeded(0))

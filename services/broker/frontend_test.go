@@ -94,12 +94,12 @@ func TestWaitingBrokerAnswers(t *testing.T) {
 
 // TestGaugesOfThisBroker: what others coordinate is no work of this broker's, so that sums over all brokers are right; and a disk is full also where only that of the Raft log is.
 func TestGaugesOfThisBroker(t *testing.T) {
-	if n := coordinated([]controlplane.VnodeStatus{{Topics: 1, Leader: true}, {Topics: 2, HasLeader: true}, {Topics: 4, Leader: true}}); n != 5 {
+	if n := countCoordinatedTopics([]controlplane.VnodeStatus{{Topics: 1, Leader: true}, {Topics: 2, HasLeader: true}, {Topics: 4, Leader: true}}); n != 5 {
 		t.Errorf("it coordinates %d topics", n)
 	}
 	b := &Broker{}
 	b.raftFull.Store(true)
-	if !b.anyFull() {
+	if !b.isAnyDiskFull() {
 		t.Error("no room for the Raft log, and no disk is full")
 	}
 }

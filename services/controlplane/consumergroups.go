@@ -18,7 +18,7 @@ func (c ConsumerGroups) ChangeGroup(ctx context.Context, change metadata.GroupCh
 	if change.Time == 0 {
 		change.Time = c.core.now()
 	}
-	r, err := c.core.owner(change.TopicName)
+	r, err := c.core.findShard(change.TopicName)
 	if err != nil {
 		return nil, err
 	}

@@ -18,21 +18,21 @@ import (
 )
 
 const (
-	// passRetry is how long a blocked pass waits before it begins again.
-	passRetry = 500 * time.Millisecond
-	// lastingRounds is after how many of these waits a blocked range is told, and tellRounds after how many it is told again.
-	lastingRounds = 10
-	tellRounds    = 120
+	// sealRetryDelay is how long a blocked pass waits before it begins again.
+	sealRetryDelay = 500 * time.Millisecond
+	// firstWarningRound is after how many of these waits a blocked range is told, and warningRounds after how many it is told again.
+	firstWarningRound = 10
+	warningRounds     = 120
 	// How long each kind of order may take before the broker counts as one that does not answer.
-	askPatience   = time.Second
-	drainPatience = 1500 * time.Millisecond
-	fencePatience = 10 * time.Second // a restarted replica reads its file before its first vote
-	// fenceChance is how long a pass waits for votes that it can do without.
-	fenceChance    = time.Second
-	extendPatience = time.Minute
-	// morePatience is how long a pass waits for a quorum of the set to answer before it goes on with fewer: as long as a broker takes to start again. Nobody can
+	pingTimeout  = time.Second
+	drainTimeout = 1500 * time.Millisecond
+	fenceTimeout = 10 * time.Second // a restarted replica reads its file before its first vote
+	// stragglerWait is how long a pass waits for votes that it can do without.
+	stragglerWait = time.Second
+	extendTimeout = time.Minute
+	// quorumWait is how long a pass waits for a quorum of the set to answer before it goes on with fewer: as long as a broker takes to start again. Nobody can
 	// write meanwhile. What was acknowledged is safe either way; what was not is then on fewer disks until the others are back.
-	morePatience = 5 * time.Second
+	quorumWait = 5 * time.Second
 )
 
 var sealReasons = map[replication.Reason]metadata.SealReason{
@@ -53,32 +53,32 @@ var sealReasons = map[replication.Reason]metadata.SealReason{
 	replication.ReasonMerge:           metadata.SealMerge,
 }
 
-// pass runs the pass over one segment until it is closed in the record, by this pass or a racer's, or ctx ends. One at a time per segment.
-func (c *Coordinator) pass(ctx context.Context, id storage.SegmentID, why replication.Reason) error {
+// sealSegment runs the pass over one segment until it is closed in the record, by this pass or a racer's, or ctx ends. One at a time per segment.
+func (c *Coordinator) sealSegment(ctx context.Context, id storage.SegmentID, why replication.Reason) error {
 	_, err, _ := c.once.Do("pass "+id.String(), func() (any, error) {
-		return nil, c.runPass(ctx, id, why, nil, nil)
+		return nil, c.runSealProtocol(ctx, id, why, nil, nil)
 	})
 	return err
 }
 
-// passRun is one pass being carried out.
-type passRun struct {
+// sealRun is one pass being carried out.
+type sealRun struct {
 	c       *Coordinator
 	topic   *metadata.Topic
 	seg     *metadata.Segment
 	why     replication.Reason
 	gone    []storage.BrokerID
-	hold    hold // nil: the seal is recorded by itself
+	hook    sealHook // nil: the seal is recorded by itself
 	machine *replication.Pass
 	votes   map[storage.BrokerID]rangelog.Vote
 	events  chan func() []replication.Order // what came of orders; each is run by the one goroutine that owns the machine
 	pending int
 	waits   int  // for a blocked range
-	inside  bool // it has a place at the desk
+	hasSlot bool // it has a place at the desk
 }
 
-// runPass is one pass. Of gone, an operator has said that their brokers are gone for good. hold, if not nil, is asked to record the seal together with more.
-func (c *Coordinator) runPass(ctx context.Context, id storage.SegmentID, why replication.Reason, gone []storage.BrokerID, hold hold) error {
+// runSealProtocol is one pass. Of gone, an operator has said that their brokers are gone for good. hold, if not nil, is asked to record the seal together with more.
+func (c *Coordinator) runSealProtocol(ctx context.Context, id storage.SegmentID, why replication.Reason, gone []storage.BrokerID, hook sealHook) error {
 	t, err := c.deps.ControlPlane.CachedActiveTopic(id.Range.Topic)
 	if err != nil {
 		return fmt.Errorf("topic %s: %w", id.Range.Topic, err)
@@ -88,24 +88,24 @@ func (c *Coordinator) runPass(ctx context.Context, id storage.SegmentID, why rep
 		return nil // somebody was first
 	}
 	if len(gone) == 0 {
-		if gone = c.givenUp(seg); len(gone) > 0 {
+		if gone = c.listLostReplicas(seg); len(gone) > 0 {
 			why = replication.ReasonOperator
 			c.log.WarnContext(ctx, "a segment is closed at what is left of it: the disks of its other replicas were given up", "topic", t.Name, "segment", id.String(), "brokers", fmt.Sprint(gone))
 		}
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // what is still under way when the pass is over answers nobody
-	defer c.desk.Over(id.Range)
-	p := &passRun{
-		c: c, topic: t, seg: seg, why: why, gone: gone, hold: hold, machine: replication.NewPass(seg.Replicas, int(seg.Quorum), why), votes: map[storage.BrokerID]rangelog.Vote{},
+	defer c.sealQueue.ClearPriority(id.Range)
+	p := &sealRun{
+		c: c, topic: t, seg: seg, why: why, gone: gone, hook: hook, machine: replication.NewPass(seg.Replicas, int(seg.Quorum), why), votes: map[storage.BrokerID]rangelog.Vote{},
 		events: make(chan func() []replication.Order, 4*len(seg.Replicas)),
 	}
 	defer c.setBlocked(id.Range, "")
-	defer p.rest()
-	if err := p.work(ctx); err != nil {
+	defer p.releaseSlot()
+	if err := p.acquireSlot(ctx); err != nil {
 		return err
 	}
-	if c.closed(id) { // while it waited
+	if c.isSealed(id) { // while it waited
 		return nil
 	}
 	p.machine.WaitForMore()
@@ -115,10 +115,10 @@ func (c *Coordinator) runPass(ctx context.Context, id storage.SegmentID, why rep
 	orders := p.machine.Begin()
 	for {
 		if slices.ContainsFunc(orders, func(o replication.Order) bool { return o.Kind == replication.OrderFence }) {
-			p.later(ctx, p.chooseTimeout(fenceChance, seg.Replicas...), p.machine.Overdue)
+			p.scheduleEvent(ctx, p.chooseTimeout(stragglerWait, seg.Replicas...), p.machine.Overdue)
 		}
 		for _, o := range orders {
-			done, err := p.carryOut(ctx, o)
+			done, err := p.executeOrder(ctx, o)
 			if done || err != nil {
 				return err
 			}
@@ -129,20 +129,20 @@ func (c *Coordinator) runPass(ctx context.Context, id storage.SegmentID, why rep
 		select {
 		case event := <-p.events:
 			p.pending--
-			if err := p.work(ctx); err != nil {
+			if err := p.acquireSlot(ctx); err != nil {
 				return err
 			}
 			orders = event()
 		case <-ctx.Done():
-			return p.gaveUp(ctx)
+			return p.wrapCanceled(ctx)
 		}
 	}
 }
 
 // chooseTimeout shortens a wait for brokers of which one is degraded, provided
 // that the others can seal the segment. Every range would pay it in turn.
-func (p *passRun) chooseTimeout(usual time.Duration, waitsFor ...storage.BrokerID) time.Duration {
-	brokers := p.c.known()
+func (p *sealRun) chooseTimeout(usual time.Duration, waitsFor ...storage.BrokerID) time.Duration {
+	brokers := p.c.brokersByID()
 	_, writable := placement.CountAvailable(p.seg.Replicas, brokers)
 	needed := max(int(p.seg.Quorum), p.seg.N()-int(p.seg.Quorum)+1)
 	if writable >= needed && slices.ContainsFunc(waitsFor, func(b storage.BrokerID) bool { return brokers[b].Degraded }) {
@@ -151,29 +151,29 @@ func (p *passRun) chooseTimeout(usual time.Duration, waitsFor ...storage.BrokerI
 	return usual
 }
 
-// work takes a place at the desk, unless the pass has one.
-func (p *passRun) work(ctx context.Context) error {
-	if p.inside {
+// acquireSlot takes a place at the desk, unless the pass has one.
+func (p *sealRun) acquireSlot(ctx context.Context) error {
+	if p.hasSlot {
 		return nil
 	}
-	if err := p.c.desk.Enter(ctx, p.seg.ID.Range, p.waits > 0); err != nil {
-		return p.gaveUp(ctx)
+	if err := p.c.sealQueue.Acquire(ctx, p.seg.ID.Range, p.waits > 0); err != nil {
+		return p.wrapCanceled(ctx)
 	}
-	p.inside = true
+	p.hasSlot = true
 	return nil
 }
 
-// rest leaves the place to another pass.
-func (p *passRun) rest() {
-	if p.inside {
-		p.inside = false
-		p.c.desk.Leave()
+// releaseSlot leaves the place to another pass.
+func (p *sealRun) releaseSlot() {
+	if p.hasSlot {
+		p.hasSlot = false
+		p.c.sealQueue.Release()
 	}
 }
 
-// givenUp are the replicas of a segment whose disks an operator has given up with the recovery of the cluster, if the others are too few to close it without
+// listLostReplicas are the replicas of a segment whose disks an operator has given up with the recovery of the cluster, if the others are too few to close it without
 // a word about them.
-func (c *Coordinator) givenUp(seg *metadata.Segment) (gone []storage.BrokerID) {
+func (c *Coordinator) listLostReplicas(seg *metadata.Segment) (gone []storage.BrokerID) {
 	st := c.deps.ControlPlane.CachedState()
 	for _, b := range seg.Replicas {
 		if st.WasGivenUp(b) {
@@ -186,8 +186,8 @@ func (c *Coordinator) givenUp(seg *metadata.Segment) (gone []storage.BrokerID) {
 	return gone
 }
 
-// closed reports whether a segment is not open in the record any more. A topic that is being deleted has open ones, too.
-func (c *Coordinator) closed(id storage.SegmentID) bool {
+// isSealed reports whether a segment is not open in the record any more. A topic that is being deleted has open ones, too.
+func (c *Coordinator) isSealed(id storage.SegmentID) bool {
 	t, ok := c.deps.ControlPlane.CachedTopicByUID(id.Range.Topic)
 	if !ok {
 		return true
@@ -196,45 +196,45 @@ func (c *Coordinator) closed(id storage.SegmentID) bool {
 	return seg == nil || seg.State != metadata.SegmentOpen
 }
 
-func (p *passRun) gaveUp(ctx context.Context) error {
+func (p *sealRun) wrapCanceled(ctx context.Context) error {
 	return fmt.Errorf("pass over %s: %w: %w", p.seg.ID, storage.ErrUnavailable, ctx.Err())
 }
 
-// carryOut does what the machine orders; what came of it arrives as an event.
-func (p *passRun) carryOut(ctx context.Context, o replication.Order) (done bool, err error) {
+// executeOrder does what the machine orders; what came of it arrives as an event.
+func (p *sealRun) executeOrder(ctx context.Context, o replication.Order) (done bool, err error) {
 	switch o.Kind {
 	case replication.OrderStop:
 		return true, nil
 	case replication.OrderSeal:
-		return true, p.record(ctx, o.Outcome)
+		return true, p.proposeSeal(ctx, o.Outcome)
 	case replication.OrderWait:
-		if p.c.closed(p.seg.ID) { // a racer's pass was first: replicas that it sealed or dropped never vote again
+		if p.c.isSealed(p.seg.ID) { // a racer's pass was first: replicas that it sealed or dropped never vote again
 			return true, nil
 		}
 		p.c.setBlocked(p.seg.ID.Range, o.Blocked)
 		level := slog.LevelDebug // mostly it is over with the next round
-		if p.waits++; p.waits%tellRounds == lastingRounds {
+		if p.waits++; p.waits%warningRounds == firstWarningRound {
 			level = slog.LevelWarn
 		}
 		p.c.log.Log(ctx, level, "range is blocked", "topic", p.topic.Name, "segment", p.seg.ID.String(), "by", o.Blocked)
-		p.rest()
-		_ = pause.For(ctx, passRetry)
+		p.releaseSlot()
+		_ = pause.For(ctx, sealRetryDelay)
 		if ctx.Err() != nil {
 			return true, fmt.Errorf("range %s is blocked: %s: %w", p.seg.ID.Range, o.Blocked, storage.ErrUnavailable)
 		}
-		p.event(p.machine.Retry)
+		p.postEvent(p.machine.Retry)
 		return false, nil
 	}
 	if o.Kind == replication.OrderMore {
-		p.rest()
+		p.releaseSlot()
 	}
 	p.pending++
 	if !p.c.spawn(func(context.Context) {
 		event := p.machine.More
 		if o.Kind == replication.OrderMore {
-			p.awaitMore(ctx)
+			p.awaitQuorum(ctx)
 		} else {
-			event = p.ask(ctx, o)
+			event = p.callReplica(ctx, o)
 		}
 		select {
 		case p.events <- event:
@@ -246,17 +246,17 @@ func (p *passRun) carryOut(ctx context.Context, o replication.Order) (done bool,
 	return false, nil
 }
 
-// awaitMore returns when as many of the set answer as an acknowledgement needs, or after a while.
-func (p *passRun) awaitMore(ctx context.Context) {
-	p.c.setBlocked(p.seg.ID.Range, fmt.Sprintf("fewer than %d of its replicas answer: waiting up to %v for more", p.seg.Quorum, morePatience))
-	ctx, cancel := context.WithTimeout(ctx, morePatience)
+// awaitQuorum returns when as many of the set answer as an acknowledgement needs, or after a while.
+func (p *sealRun) awaitQuorum(ctx context.Context) {
+	p.c.setBlocked(p.seg.ID.Range, fmt.Sprintf("fewer than %d of its replicas answer: waiting up to %v for more", p.seg.Quorum, quorumWait))
+	ctx, cancel := context.WithTimeout(ctx, quorumWait)
 	defer cancel()
-	for ctx.Err() == nil && !p.c.closed(p.seg.ID) {
-		_ = pause.For(ctx, passRetry)
+	for ctx.Err() == nil && !p.c.isSealed(p.seg.ID) {
+		_ = pause.For(ctx, sealRetryDelay)
 		there := 0
 		for _, b := range p.seg.Replicas {
-			if w, err := p.c.way(b); err == nil {
-				call, cancel := context.WithTimeout(ctx, askPatience)
+			if w, err := p.c.replicaClient(b); err == nil {
+				call, cancel := context.WithTimeout(ctx, pingTimeout)
 				if _, err := w.Ask(call, p.seg.ID); err == nil {
 					there++
 				}
@@ -269,8 +269,8 @@ func (p *passRun) awaitMore(ctx context.Context) {
 	}
 }
 
-// later has an event come after a while.
-func (p *passRun) later(ctx context.Context, d time.Duration, event func() []replication.Order) {
+// scheduleEvent has an event come after a while.
+func (p *sealRun) scheduleEvent(ctx context.Context, d time.Duration, event func() []replication.Order) {
 	p.pending++
 	p.c.spawn(func(context.Context) {
 		_ = pause.For(ctx, d)
@@ -281,25 +281,25 @@ func (p *passRun) later(ctx context.Context, d time.Duration, event func() []rep
 	})
 }
 
-func (p *passRun) event(f func() []replication.Order) {
+func (p *sealRun) postEvent(f func() []replication.Order) {
 	p.pending++
 	p.events <- f
 }
 
-// ask tells one broker what is wanted of it.
-func (p *passRun) ask(ctx context.Context, o replication.Order) func() []replication.Order {
+// callReplica tells one broker what is wanted of it.
+func (p *sealRun) callReplica(ctx context.Context, o replication.Order) func() []replication.Order {
 	m, id, b := p.machine, p.seg.ID, o.Broker
 	unreachable := func() []replication.Order {
-		p.c.avoidOn(id.Range, b)
+		p.c.avoidBrokers(id.Range, b)
 		return m.Unreachable(b)
 	}
-	w, err := p.c.way(b)
+	w, err := p.c.replicaClient(b)
 	switch o.Kind {
 	case replication.OrderAsk:
 		if err != nil {
 			return unreachable
 		}
-		ctx, cancel := context.WithTimeout(ctx, p.chooseTimeout(askPatience, b))
+		ctx, cancel := context.WithTimeout(ctx, p.chooseTimeout(pingTimeout, b))
 		defer cancel()
 		serving, err := w.Ask(ctx, id)
 		if err != nil {
@@ -307,7 +307,7 @@ func (p *passRun) ask(ctx context.Context, o replication.Order) func() []replica
 		}
 		return func() []replication.Order { return m.Answered(b, serving) }
 	case replication.OrderDrain:
-		ctx, cancel := context.WithTimeout(ctx, p.chooseTimeout(drainPatience, b))
+		ctx, cancel := context.WithTimeout(ctx, p.chooseTimeout(drainTimeout, b))
 		defer cancel()
 		if err == nil {
 			err = w.Drain(ctx, id)
@@ -317,12 +317,12 @@ func (p *passRun) ask(ctx context.Context, o replication.Order) func() []replica
 		}
 		return func() []replication.Order { return m.Drained(b) }
 	case replication.OrderFence:
-		return p.fence(ctx, w, b, err)
+		return p.fenceReplica(ctx, w, b, err)
 	}
 	if err != nil {
 		return func() []replication.Order { return m.NotExtended(b, o.Holder, false) }
 	}
-	ctx, cancel := context.WithTimeout(ctx, extendPatience)
+	ctx, cancel := context.WithTimeout(ctx, extendTimeout)
 	defer cancel()
 	end, digest, err := w.Extend(ctx, id, o.Holder, o.Outcome.End)
 	if err != nil {
@@ -332,11 +332,11 @@ func (p *passRun) ask(ctx context.Context, o replication.Order) func() []replica
 	return func() []replication.Order { return m.Extended(b, end, digest) }
 }
 
-func (p *passRun) fence(ctx context.Context, w Replicas, b storage.BrokerID, err error) func() []replication.Order {
+func (p *sealRun) fenceReplica(ctx context.Context, w Replicas, b storage.BrokerID, err error) func() []replication.Order {
 	m := p.machine
 	var v rangelog.Vote
 	if err == nil {
-		ctx, cancel := context.WithTimeout(ctx, fencePatience)
+		ctx, cancel := context.WithTimeout(ctx, fenceTimeout)
 		defer cancel()
 		v, err = w.Fence(ctx, p.seg.ID, p.seg.Header())
 	}
@@ -347,42 +347,42 @@ func (p *passRun) fence(ctx context.Context, w Replicas, b storage.BrokerID, err
 			return m.Voted(b, replication.Vote{End: v.End, Bytes: v.Pos, Digest: v.Digest})
 		}
 	case errors.Is(err, storage.ErrDamaged), errors.Is(err, storage.ErrStorageFailed):
-		p.c.avoidOn(p.seg.ID.Range, b)
+		p.c.avoidBrokers(p.seg.ID.Range, b)
 		return func() []replication.Order { return m.NoVote(b, err) }
 	}
 	p.c.log.DebugContext(ctx, "replica gives no vote", "segment", p.seg.ID.String(), "broker", b.String(), "error", err)
 	return func() []replication.Order {
 		if errors.Is(err, storage.ErrUnavailable) {
-			p.c.avoidOn(p.seg.ID.Range, b)
+			p.c.avoidBrokers(p.seg.ID.Range, b)
 		}
 		return m.NoVote(b, err)
 	}
 }
 
-// record proposes the seal. If another pass was first, its values stand and this one has nothing left to do. The next segment is opened by the
+// proposeSeal proposes the seal. If another pass was first, its values stand and this one has nothing left to do. The next segment is opened by the
 // same command where brokers for it are there.
-func (p *passRun) record(ctx context.Context, out replication.Outcome) error {
+func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) error {
 	c := p.c
 	nonce, err := c.deps.ControlPlane.NewNonce()
 	if err != nil {
 		return err
 	}
 	r := p.topic.Range(p.seg.ID.Range)
-	at := c.notBefore(p.topic, r, max(p.votes[out.Holder].LastAppend, p.seg.CreateTime))
+	at := c.chooseCreateTime(p.topic, r, max(p.votes[out.Holder].LastAppend, p.seg.CreateTime))
 	cmd := metadata.SealSegment{
 		TopicName: p.topic.Name, Topic: p.topic.UID, Segment: p.seg.ID, Nonce: nonce,
 		End: out.End, DataBytes: uint64(out.Bytes), Digest: out.Digest, Votes: out.Holders, Time: at, Reason: sealReasons[p.why],
 		Gone: p.gone,
 	}
-	if p.hold != nil && len(p.gone) == 0 {
-		p.rest()
-		if p.hold(ctx, &cmd) {
+	if p.hook != nil && len(p.gone) == 0 {
+		p.releaseSlot()
+		if p.hook(ctx, &cmd) {
 			p.machine.Finish()
 			return nil
 		}
 	}
-	if p.goesOn(out) && r.State == metadata.RangeActive {
-		if cmd.Next, err = c.nextOpen(p.topic, r, out.End, at); err != nil {
+	if p.shouldOpenNext(out) && r.State == metadata.RangeActive {
+		if cmd.Next, err = c.buildOpenCommand(p.topic, r, out.End, at); err != nil {
 			c.log.WarnContext(ctx, "the next segment cannot be placed yet", "topic", p.topic.Name, "range", r.ID.String(), "error", err)
 		}
 	}
@@ -391,7 +391,7 @@ func (p *passRun) record(ctx context.Context, out replication.Outcome) error {
 		return fmt.Errorf("record seal of %s: %w", p.seg.ID, err)
 	}
 	p.machine.Finish()
-	p.tell(ctx, sealed.Segment)
+	p.logSealed(ctx, sealed.Segment)
 	if sealed.Next != nil {
 		if why, err := c.openReplicas(ctx, sealed.Next); err != nil {
 			c.log.InfoContext(ctx, "the next segment is not served yet", "segment", sealed.Next.ID.String(), "reason", string(why), "error", err)
@@ -400,9 +400,9 @@ func (p *passRun) record(ctx context.Context, out replication.Outcome) error {
 	return nil
 }
 
-// goesOn reports whether the next segment is opened at once: not after a restart of everything, or where nothing was ever written, for then the
+// shouldOpenNext reports whether the next segment is opened at once: not after a restart of everything, or where nothing was ever written, for then the
 // first produce opens it.
-func (p *passRun) goesOn(out replication.Outcome) bool {
+func (p *sealRun) shouldOpenNext(out replication.Outcome) bool {
 	switch p.why {
 	case replication.ReasonDelete, replication.ReasonRestart, replication.ReasonUnconfirmed, replication.ReasonOperator:
 		return false
@@ -410,7 +410,7 @@ func (p *passRun) goesOn(out replication.Outcome) bool {
 	return out.End > storage.EndBefore(p.seg.Base)
 }
 
-func (p *passRun) tell(ctx context.Context, seg *metadata.Segment) {
+func (p *sealRun) logSealed(ctx context.Context, seg *metadata.Segment) {
 	if seg == nil {
 		return
 	}
@@ -424,5 +424,5 @@ func (p *passRun) tell(ctx context.Context, seg *metadata.Segment) {
 
 // SealWithout seals an open segment without the replicas on brokers that an operator has declared lost. Records that only those replicas held are lost.
 func (c *Coordinator) SealWithout(ctx context.Context, id storage.SegmentID, lost []storage.BrokerID) error {
-	return c.runPass(ctx, id, replication.ReasonOperator, lost, nil)
+	return c.runSealProtocol(ctx, id, replication.ReasonOperator, lost, nil)
 }

@@ -17,17 +17,17 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// front serves the ports for clients and operators from the moment that they are open: a broker may wait long for its cluster, and whoever calls it
+// frontend serves the ports for clients and operators from the moment that they are open: a broker may wait long for its cluster, and whoever calls it
 // is told so instead of being left without an answer.
-type front struct {
+type frontend struct {
 	api, ops *http.Server
 	health   *grpchealth.StaticChecker
 	// handler answers the API: first that the broker starts, then with its services.
 	handler atomic.Pointer[http.Handler]
-	// doing says in plain words what Open is at.
-	doing atomic.Pointer[func() string]
-	// commanded: only a command brings Open on.
-	commanded atomic.Bool
+	// startupStep says in plain words what Open is at.
+	startupStep atomic.Pointer[func() string]
+	// awaitsInit: only a command brings Open on.
+	awaitsInit atomic.Bool
 	// opened: Open has succeeded, and what it has made may be read.
 	opened atomic.Bool
 	// running is closed by Run. Calls that come between Open and Run wait for it.
@@ -36,23 +36,23 @@ type front struct {
 
 var publicServices = []string{"", malachiv1connect.ProduceServiceName, malachiv1connect.FetchServiceName, malachiv1connect.AdminServiceName, malachiv1connect.GroupServiceName}
 
-// openFront begins to answer on both ports.
-func (b *Broker) openFront() {
-	f := &b.front
+// startFrontend begins to answer on both ports.
+func (b *Broker) startFrontend() {
+	f := &b.frontend
 	f.running = make(chan struct{})
 	f.health = grpchealth.NewStaticChecker(publicServices[1:]...)
 	b.setHealth(grpchealth.StatusNotServing)
-	b.at("the broker starts")
+	b.setStartupStep("the broker starts")
 	starting := rpc.Handler(rpc.Services{
 		Produce: malachiv1connect.UnimplementedProduceServiceHandler{}, Fetch: malachiv1connect.UnimplementedFetchServiceHandler{},
 		Admin: malachiv1connect.UnimplementedAdminServiceHandler{},
-	}, rpc.Deps{Logger: b.log, Health: f.health, Origins: b.cfg.AllowedOrigins, Hosts: b.cfg.hosts(b.cfg.API), Refuse: func() error {
-		err := b.starting()
+	}, rpc.Deps{Logger: b.log, Health: f.health, Origins: b.cfg.AllowedOrigins, Hosts: b.cfg.allowedHosts(b.cfg.API), Refuse: func() error {
+		err := b.checkStarted()
 		if err == nil { // since the call came
 			return fmt.Errorf("the broker has just begun to serve: %w", storage.ErrUnavailable)
 		}
 		refusal := &rpc.Error{Reason: v1.Reason_UNAVAILABLE, Text: err.Error(), Retry: time.Second}
-		if !b.front.commanded.Load() {
+		if !b.frontend.awaitsInit.Load() {
 			refusal.Metadata = map[string]string{rpc.Starting: "true"}
 		}
 		return refusal
@@ -69,7 +69,7 @@ func (b *Broker) openFront() {
 	f.api.Protocols.SetHTTP2(true)
 	f.api.Protocols.SetUnencryptedHTTP2(true) // gRPC without TLS
 	f.ops = &http.Server{
-		Handler:     b.cfg.hosts(b.cfg.Ops).Only(b.ops.Handler()),
+		Handler:     b.cfg.allowedHosts(b.cfg.Ops).Only(b.ops.Handler()),
 		ReadTimeout: 10 * time.Second,
 		IdleTimeout: 2 * time.Minute,
 		ConnState:   b.net.opsIdle.track,
@@ -79,7 +79,7 @@ func (b *Broker) openFront() {
 		name   string
 		server *http.Server
 		on     net.Listener
-	}{{"api", f.api, b.net.public(rpc.Patient(b.net.api, b.closing), "api", b.transportDeps())}, {"ops", f.ops, b.net.public(rpc.Patient(b.net.ops, b.closing), "ops", b.transportDeps())}} {
+	}{{"api", f.api, b.net.wrapClientListener(rpc.Patient(b.net.api, b.closing), "api", b.transportDeps())}, {"ops", f.ops, b.net.wrapClientListener(rpc.Patient(b.net.ops, b.closing), "ops", b.transportDeps())}} {
 		b.background.Go(func() error {
 			if err := s.server.Serve(s.on); !errors.Is(err, http.ErrServerClosed) {
 				return fmt.Errorf("serve %s: %w", s.name, err)
@@ -91,56 +91,56 @@ func (b *Broker) openFront() {
 
 func (b *Broker) setHealth(to grpchealth.Status) {
 	for _, s := range publicServices {
-		b.front.health.SetStatus(s, to)
+		b.frontend.health.SetStatus(s, to)
 	}
 }
 
-// at notes what Open is at, for whoever asks why this broker does not serve yet.
-func (b *Broker) at(what string) { b.atWhat(func() string { return what }) }
+// setStartupStep notes what Open is at, for whoever asks why this broker does not serve yet.
+func (b *Broker) setStartupStep(what string) { b.setStartupStepFunc(func() string { return what }) }
 
-func (b *Broker) atWhat(what func() string) { b.front.doing.Store(&what) }
+func (b *Broker) setStartupStepFunc(what func() string) { b.frontend.startupStep.Store(&what) }
 
-// starting is nil once Open has succeeded, and else says what it is at.
-func (b *Broker) starting() error {
-	if b.front.opened.Load() {
+// checkStarted is nil once Open has succeeded, and else says what it is at.
+func (b *Broker) checkStarted() error {
+	if b.frontend.opened.Load() {
 		return nil
 	}
-	return fmt.Errorf("not serving yet: %s", (*b.front.doing.Load())())
+	return fmt.Errorf("not serving yet: %s", (*b.frontend.startupStep.Load())())
 }
 
 // serveAPI puts the services behind the API port. Calls wait until Run has started what they need.
 func (b *Broker) serveAPI() {
 	services := rpc.Handler(b.services, rpc.Deps{
 		Cluster: b.cp.Status().Cluster.String(),
-		Logger:  b.log, Observe: b.telemetry.Call, Health: b.front.health, Closing: b.closing, Origins: b.cfg.AllowedOrigins, Hosts: b.cfg.hosts(b.cfg.API),
+		Logger:  b.log, Observe: b.telemetry.Call, Health: b.frontend.health, Closing: b.closing, Origins: b.cfg.AllowedOrigins, Hosts: b.cfg.allowedHosts(b.cfg.API),
 	})
 	h := http.Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		select {
-		case <-b.front.running:
+		case <-b.frontend.running:
 			services.ServeHTTP(w, r)
 		case <-r.Context().Done():
 		case <-b.backgroundCtx.Done():
 			http.Error(w, "the broker has ended", http.StatusServiceUnavailable)
 		}
 	}))
-	b.front.handler.Store(&h)
-	b.front.opened.Store(true)
+	b.frontend.handler.Store(&h)
+	b.frontend.opened.Store(true)
 }
 
 // drainAPI lets the calls under way end within ctx, and cuts off the others.
 func (b *Broker) drainAPI(ctx context.Context) {
-	err := b.front.api.Shutdown(ctx)
+	err := b.frontend.api.Shutdown(ctx)
 	if err == nil {
 		return
 	}
 	b.log.WarnContext(ctx, "calls under way were cut off", "error", err)
-	if err := b.front.api.Close(); err != nil {
+	if err := b.frontend.api.Close(); err != nil {
 		b.log.WarnContext(ctx, "close api", "error", err)
 	}
 }
 
 // close ends what a start that failed has left serving.
-func (f *front) close() (errs []error) {
+func (f *frontend) close() (errs []error) {
 	for _, s := range []*http.Server{f.api, f.ops} {
 		if s != nil {
 			errs = append(errs, s.Close())

@@ -11,8 +11,8 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// situation is what decides whether the open segment of a range is closed.
-type situation struct {
+// sealInputs is what decides whether the open segment of a range is closed.
+type sealInputs struct {
 	brokers map[storage.BrokerID]placement.Broker
 	boot    storage.Boot // of its primary, as registered now
 	resize  bool         // the set has not the size that the policy wants, and may be changed: see history
@@ -20,9 +20,9 @@ type situation struct {
 	next func() (root.Policy, []storage.BrokerID, error)
 }
 
-// due says why an open segment is due for a pass, or nothing: it cannot be served any more, or the next one would be better off. One that serves is not closed
+// findSealReason says why an open segment is due for a pass, or nothing: it cannot be served any more, or the next one would be better off. One that serves is not closed
 // while there are no brokers for the next one. What only its primary knows (size, age, want of a quorum) comes by RequestPass.
-func (s *situation) due(seg *metadata.Segment) replication.Reason {
+func (s *sealInputs) findSealReason(seg *metadata.Segment) replication.Reason {
 	primary := s.brokers[seg.Primary()]
 	there, writable := placement.CountAvailable(seg.Replicas, s.brokers)
 	switch {
@@ -70,9 +70,9 @@ type history struct {
 	rolled map[storage.RangeID]time.Time            // last roll for a set that was too small
 }
 
-// note takes in a look: since when as many brokers are there as a policy may want replicas. That an operator activates one is an order: nobody waits whether it
+// observeBrokers takes in a look: since when as many brokers are there as a policy may want replicas. That an operator activates one is an order: nobody waits whether it
 // stays, and ranges that were rolled lately may be rolled again.
-func (h *history) note(brokers []placement.Broker, now time.Time) {
+func (h *history) observeBrokers(brokers []placement.Broker, now time.Time) {
 	fit, drains, activated, failed := 0, map[storage.BrokerID]bool{}, false, map[storage.BrokerID]time.Time{}
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -108,8 +108,8 @@ func (h *history) note(brokers []placement.Broker, now time.Time) {
 	}
 }
 
-// resize reports whether a set is smaller than the policy wants although enough brokers have been there for a while, or larger.
-func (h *history) resize(seg *metadata.Segment, policy root.Policy, now time.Time) bool {
+// shouldResize reports whether a set is smaller than the policy wants although enough brokers have been there for a while, or larger.
+func (h *history) shouldResize(seg *metadata.Segment, policy root.Policy, now time.Time) bool {
 	changed := int(seg.ReplicationFactor) != policy.ReplicationFactor || int(seg.Quorum) != policy.Quorum()
 	if seg.N() >= policy.ReplicationFactor && !changed {
 		return false
@@ -125,8 +125,8 @@ func (h *history) resize(seg *metadata.Segment, policy root.Policy, now time.Tim
 	return true
 }
 
-// resized notes that a range is rolled for its size.
-func (h *history) resized(id storage.RangeID, now time.Time) {
+// markResized notes that a range is rolled for its size.
+func (h *history) markResized(id storage.RangeID, now time.Time) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.rolled[id] = now

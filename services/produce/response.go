@@ -9,21 +9,21 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// answer builds the response. A strict request succeeds only if every record is
+// buildResponse builds the response. A strict request succeeds only if every record is
 // stored (INV-P10); any other fails only if nothing is known to be stored.
-func (s *Service) answer(topic storage.TopicUID, writes []*write, strict bool, began time.Time) (*v1.ProduceResponse, error) {
+func (s *Service) buildResponse(topic storage.TopicUID, writes []*write, strict bool, began time.Time) (*v1.ProduceResponse, error) {
 	out := &v1.ProduceResponse{Results: make([]*v1.ProduceResult, 0, len(writes))}
 	some, maybe := false, false // of all writes, something is in the log, or may be
 	for _, w := range writes {
-		o := w.outcome()
-		some, maybe = some || o.some, maybe || o.maybe
+		o := w.summarizeOutcome()
+		some, maybe = some || o.someStored, maybe || o.maybeStored
 		r := &v1.ProduceResult{RecordCount: int32(w.header.Records), Index: int32(w.index), RecordIndexes: w.indexes, Ranges: int32(len(w.parts))}
 		word := "ok"
 		if o.err != nil {
-			r.Error, r.Parts = resultError(o.err, o.maybe), w.told()
+			r.Error, r.Parts = resultError(o.err, o.maybeStored), w.describeParts()
 			word = r.Error.Detail.Reason.String()
 		} else {
-			r.AppendTime, r.Duplicate, r.Server = rpc.Timestamp(o.at), o.known, s.near(w)
+			r.AppendTime, r.Duplicate, r.Server = rpc.Timestamp(o.at), o.duplicate, s.findPrimaryURL(w)
 		}
 		if s.deps.Trace != nil && o.err == nil {
 			s.deps.Trace(topic, w.data, began, o.at)
@@ -42,7 +42,7 @@ func (s *Service) answer(topic storage.TopicUID, writes []*write, strict bool, b
 		return out, nil
 	}
 	// Who sent records, and no batches with an id to send again, looks at the call's own success.
-	err := writes[0].outcome().err
+	err := writes[0].summarizeOutcome().err
 	if maybe {
 		err = fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
 	}
@@ -55,7 +55,7 @@ func requireAllStored(writes []*write, results *v1.ProduceResponse, maybeStored 
 	var cause error
 	var stored, total uint32
 	for _, w := range writes {
-		for _, p := range w.pieces() {
+		for _, p := range w.leafWrites() {
 			total += p.header.Records
 			if p.state == written {
 				stored += p.header.Records
@@ -76,18 +76,18 @@ func requireAllStored(writes []*write, results *v1.ProduceResponse, maybeStored 
 
 // outcome sums up what became of a write's pieces.
 type outcome struct {
-	at    storage.Time // of the last one that is written
-	some  bool         // one of them is in the log
-	maybe bool         // one of them is in the log, or may be
-	known bool         // all of them were before this request
-	err   error        // the first one
+	at          storage.Time // of the last one that is written
+	someStored  bool         // one of them is in the log
+	maybeStored bool         // one of them is in the log, or may be
+	duplicate   bool         // all of them were before this request
+	err         error        // the first one
 }
 
-func (w *write) outcome() (o outcome) {
-	o.known = true
-	for _, p := range w.pieces() {
-		o.at, o.some, o.maybe = max(o.at, p.at), o.some || p.state == written, o.maybe || p.state != refused
-		o.known = o.known && p.known
+func (w *write) summarizeOutcome() (o outcome) {
+	o.duplicate = true
+	for _, p := range w.leafWrites() {
+		o.at, o.someStored, o.maybeStored = max(o.at, p.appendTime), o.someStored || p.state == written, o.maybeStored || p.state != rejected
+		o.duplicate = o.duplicate && p.duplicate
 		if o.err == nil {
 			o.err = p.err
 		}
@@ -102,25 +102,25 @@ func resultError(err error, maybe bool) *v1.ProduceError {
 	return e
 }
 
-// told is what became of each part of a write that was cut, so that nobody sends again what is written.
-func (w *write) told() []*v1.ProducePart {
+// describeParts is what became of each part of a write that was cut, so that nobody sends again what is written.
+func (w *write) describeParts() []*v1.ProducePart {
 	out := make([]*v1.ProducePart, 0, len(w.parts))
 	for _, p := range w.parts {
 		part := &v1.ProducePart{RecordIndexes: p.indexes}
 		if p.err != nil {
-			part.Error = resultError(p.err, p.state != refused)
+			part.Error = resultError(p.err, p.state != rejected)
 		} else {
-			part.AppendTime = rpc.Timestamp(p.at)
+			part.AppendTime = rpc.Timestamp(p.appendTime)
 		}
 		out = append(out, part)
 	}
 	return out
 }
 
-// near is the base URL under which a write would have saved a hop, or nothing.
-func (s *Service) near(w *write) string {
-	if s.deps.API == nil || w.to == nil || w.to.Primary() == s.deps.Self {
+// findPrimaryURL is the base URL under which a write would have saved a hop, or nothing.
+func (s *Service) findPrimaryURL(w *write) string {
+	if s.deps.API == nil || w.segment == nil || w.segment.Primary() == s.deps.Self {
 		return ""
 	}
-	return s.deps.API(w.to.Primary())
+	return s.deps.API(w.segment.Primary())
 }

@@ -52,13 +52,13 @@ func TestWhatIsDueForAPass(t *testing.T) {
 		for _, b := range c.brokers {
 			known[b.ID] = b
 		}
-		s := situation{brokers: known, boot: c.boot, resize: c.resize, next: func() (root.Policy, []storage.BrokerID, error) {
+		s := sealInputs{brokers: known, boot: c.boot, resize: c.resize, next: func() (root.Policy, []storage.BrokerID, error) {
 			if c.next == nil {
 				return root.Policy{}, nil, storage.ErrUnavailable
 			}
 			return root.Policy{ReplicationFactor: 3, Acks: root.AcksQuorum}, c.next, nil
 		}}
-		if got := s.due(&metadata.Segment{Replicas: []storage.BrokerID{brokerA, brokerB, brokerC}, Quorum: 2}); got != c.want {
+		if got := s.findSealReason(&metadata.Segment{Replicas: []storage.BrokerID{brokerA, brokerB, brokerC}, Quorum: 2}); got != c.want {
 			t.Errorf("%s: %q, want %q", c.name, got, c.want)
 		}
 	}
@@ -70,8 +70,8 @@ func flap(w *world, c *Coordinator, r *metadata.Range, every time.Duration) (rol
 		w.Do(func() { w.Absent[brokerC] = time.Duration(i % 2) })
 		for range int(every / time.Second) {
 			after(time.Second)
-			c.history.note(c.deps.Brokers(), c.deps.Now())
-			if why := c.due(r, c.known()); why == replication.ReasonUnderReplicated {
+			c.history.observeBrokers(c.deps.Brokers(), c.deps.Now())
+			if why := c.findSealReason(r, c.brokersByID()); why == replication.ReasonUnderReplicated {
 				rolls++
 			}
 		}
@@ -97,9 +97,9 @@ func TestFlappingBrokerMovesNothing(t *testing.T) {
 		}
 		w.Do(func() { w.Absent[brokerC] = 0 })
 		rolled := time.Now()
-		for c.due(r, c.known()) == "" {
+		for c.findSealReason(r, c.brokersByID()) == "" {
 			after(time.Second)
-			c.history.note(c.deps.Brokers(), c.deps.Now())
+			c.history.observeBrokers(c.deps.Brokers(), c.deps.Now())
 			if time.Since(rolled) > 20*time.Minute {
 				t.Fatal("the set stays too small although the broker is back for good")
 			}
@@ -118,19 +118,19 @@ func TestActivatedBrokerIsUsedAtOnce(t *testing.T) {
 		state := func(s root.BrokerState) {
 			w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = s })
 			after(time.Second)
-			c.history.note(c.deps.Brokers(), c.deps.Now())
+			c.history.observeBrokers(c.deps.Brokers(), c.deps.Now())
 		}
 		for range 3 {
 			state(root.BrokerDraining)
-			if why := c.due(r, c.known()); why != "" {
+			if why := c.findSealReason(r, c.brokersByID()); why != "" {
 				t.Fatalf("there is no third broker to take it, and the range is rolled: %s", why)
 			}
 			state(root.BrokerActive)
-			if why := c.due(r, c.known()); why != replication.ReasonUnderReplicated {
+			if why := c.findSealReason(r, c.brokersByID()); why != replication.ReasonUnderReplicated {
 				t.Fatalf("the broker is back by order, and the set stays too small: %q", why)
 			}
 		}
-		if why := c.due(r, c.known()); why != "" {
+		if why := c.findSealReason(r, c.brokersByID()); why != "" {
 			t.Errorf("rolled again: %s", why)
 		}
 	})
@@ -147,13 +147,13 @@ func TestPolicyChangeRollsAtOnce(t *testing.T) {
 		seg := w.AddOpen(topic, 1, brokerA)
 		w.SetReplicationFactor(3)
 		after(time.Second)
-		c.history.note(c.deps.Brokers(), c.deps.Now())
+		c.history.observeBrokers(c.deps.Brokers(), c.deps.Now())
 		r := w.Topic(topic.UID).Owners()[0]
-		if why := c.due(r, c.known()); why != replication.ReasonUnderReplicated {
+		if why := c.findSealReason(r, c.brokersByID()); why != replication.ReasonUnderReplicated {
 			t.Fatalf("wanting %q", why)
 		}
 		// The pass counts by what is recorded with the segment, not by the policy of now: one vote of one is enough.
-		if err := c.pass(t.Context(), seg.ID, replication.ReasonUnderReplicated); err != nil {
+		if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonUnderReplicated); err != nil {
 			t.Fatal(err)
 		}
 		if next := w.Topic(topic.UID).Owners()[0].Open; next == nil || next.N() != 3 || next.Quorum != 2 {

@@ -8,8 +8,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// rates are what a range of a topic may get before it is split by itself.
-func (c *Coordinator) rates(topic storage.TopicUID) (r autosplit.Rates) {
+// splitThresholds are what a range of a topic may get before it is split by itself.
+func (c *Coordinator) splitThresholds(topic storage.TopicUID) (r autosplit.Rates) {
 	t, ok := c.deps.ControlPlane.CachedTopicByUID(topic)
 	if !ok {
 		return r
@@ -21,8 +21,8 @@ func (c *Coordinator) rates(topic storage.TopicUID) (r autosplit.Rates) {
 	return r
 }
 
-// grow splits a range that is too busy, in the background.
-func (c *Coordinator) grow(id storage.RangeID) {
+// startAutoSplit splits a range that is too busy, in the background.
+func (c *Coordinator) startAutoSplit(id storage.RangeID) {
 	c.spawnOne("split "+id.String(), func(ctx context.Context) {
 		t, ok := c.deps.ControlPlane.CachedTopicByUID(id.Topic)
 		if !ok {

@@ -11,24 +11,24 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// maxFresh bounds what a primary keeps of a segment in memory for readers at its tail.
-const maxFresh = 4 << 20
+// maxTailCacheBytes bounds what a primary keeps of a segment in memory for readers at its tail.
+const maxTailCacheBytes = 4 << 20
 
-// fresh are the newest batches of a segment, which its file may not have yet: a reader gets them as soon as they are committed, however busy the disk is.
-type fresh struct {
+// tailCache are the newest batches of a segment, which its file may not have yet: a reader gets them as soon as they are committed, however busy the disk is.
+type tailCache struct {
 	batches []shipped
 	bytes   int64
 }
 
-func (f *fresh) add(b shipped) {
+func (f *tailCache) add(b shipped) {
 	f.batches = append(f.batches, b)
-	for f.bytes += int64(len(b.data)); f.bytes > maxFresh; {
-		f.drop(1)
+	for f.bytes += int64(len(b.data)); f.bytes > maxTailCacheBytes; {
+		f.dropOldest(1)
 	}
 }
 
-// drop forgets the oldest n.
-func (f *fresh) drop(n int) {
+// dropOldest forgets the oldest n.
+func (f *tailCache) dropOldest(n int) {
 	for i := range f.batches[:n] {
 		f.bytes -= int64(len(f.batches[i].data))
 		f.batches[i].data = nil
@@ -38,13 +38,13 @@ func (f *fresh) drop(n int) {
 	}
 }
 
-// written forgets what the file has.
-func (f *fresh) written(end storage.End) {
-	f.drop(sort.Search(len(f.batches), func(i int) bool { return f.batches[i].end > end }))
+// dropWritten forgets what the file has.
+func (f *tailCache) dropWritten(end storage.End) {
+	f.dropOldest(sort.Search(len(f.batches), func(i int) bool { return f.batches[i].end > end }))
 }
 
 // read returns batches from an offset on that end at or below limit; none: the file has them, or nobody yet. One comes whatever its size.
-func (f *fresh) read(from storage.Offset, limit storage.End, maxBytes int) (out []reader.Batch) {
+func (f *tailCache) read(from storage.Offset, limit storage.End, maxBytes int) (out []reader.Batch) {
 	if len(f.batches) == 0 || from < f.batches[0].base {
 		return nil
 	}
@@ -71,9 +71,9 @@ func (s *Service) ReadCommitted(id storage.SegmentID, from storage.Offset, limit
 	if limit = min(limit, committed); !limit.Holds(from) {
 		return nil, committed, nil
 	}
-	if p := s.primary(id); p != nil {
+	if p := s.findPrimary(id); p != nil {
 		p.mu.Lock()
-		got := p.fresh.read(from, limit, maxBytes)
+		got := p.tailCache.read(from, limit, maxBytes)
 		p.mu.Unlock()
 		if len(got) > 0 {
 			return got, committed, nil
@@ -89,11 +89,11 @@ func (s *Service) ReadCommitted(id storage.SegmentID, from storage.Offset, limit
 // readServed reads the own copy of a segment that is served here.
 func (s *Service) readServed(id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, error) {
 	got, err := s.deps.Store.Read(id, from, limit, maxBytes, alloc)
-	return got, s.unread(id, err)
+	return got, s.handleReadError(id, err)
 }
 
-// unread judges an error of reading the own copy of a segment that is served here. If that cannot be read, the others can: a pass lets them, and is waited for.
-func (s *Service) unread(id storage.SegmentID, err error) error {
+// handleReadError judges an error of reading the own copy of a segment that is served here. If that cannot be read, the others can: a pass lets them, and is waited for.
+func (s *Service) handleReadError(id storage.SegmentID, err error) error {
 	if err == nil {
 		return nil
 	}
@@ -102,16 +102,16 @@ func (s *Service) unread(id storage.SegmentID, err error) error {
 			return err
 		}
 	}
-	s.deps.AskPass(id, replication.ReasonFailed)
+	s.deps.RequestSeal(id, replication.ReasonFailed)
 	return fmt.Errorf("the primary cannot read its copy: %w: %s", storage.ErrUnavailable, err.Error())
 }
 
-// forgetWritten lets go of what the segment's file has. Called with mu held.
-func (p *primary) forgetWritten() {
-	if len(p.fresh.batches) == 0 {
+// trimTailCache lets go of what the segment's file has. Called with mu held.
+func (p *primary) trimTailCache() {
+	if len(p.tailCache.batches) == 0 {
 		return
 	}
 	if info, err := p.s.deps.Store.Info(p.id); err == nil {
-		p.fresh.written(info.Written)
+		p.tailCache.dropWritten(info.Written)
 	}
 }
