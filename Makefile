@@ -189,3 +189,7 @@ fuzz: ## run every fuzz target for FUZZTIME
 .PHONY: invariants
 invariants: ## list invariants without a test, and turn every safety rule off to see its test go red
 	go run ./e2e/inv/invcheck
+
+.PHONY: mutation-patches
+mutation-patches: ## regenerate every testdata/switches.patch after a rename, move or reformat
+	go run ./e2e/inv/invcheck -regenerate

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -14,8 +13,8 @@ import (
 )
 
 const (
-	patchName = "testdata/switches.patch"
-	switching = "github.com/malachilog/malachi/e2e/inv/mutate"
+	patchName     = "testdata/switches.patch"
+	mutatePackage = "github.com/malachilog/malachi/e2e/inv/mutate"
 )
 
 var (
@@ -24,13 +23,13 @@ var (
 	clause   = regexp.MustCompile(`(?m)^package \w+$`)
 )
 
-// patches finds the patches that put switches into the code.
-func patches(root string) (paths []string, err error) {
+// findFiles returns the hand-written files under root whose path ends in suffix.
+func findFiles(root, suffix string) (paths []string, err error) {
 	err = filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
-		if err == nil && d.IsDir() && (d.Name() == "node_modules" || strings.HasPrefix(d.Name(), ".") && d.Name() != ".") {
+		if err == nil && d.IsDir() && path != root && (d.Name() == "node_modules" || d.Name() == "gen" || d.Name()[0] == '.') {
 			return filepath.SkipDir
 		}
-		if err == nil && strings.HasSuffix(filepath.ToSlash(path), patchName) {
+		if err == nil && strings.HasSuffix(filepath.ToSlash(path), suffix) {
 			paths = append(paths, path)
 		}
 		return err
@@ -38,13 +37,13 @@ func patches(root string) (paths []string, err error) {
 	return paths, err
 }
 
-// listed is the error of switches that no test has to notice, and of rules to test that no patch has.
-func listed(root string) error {
+// checkSwitchesListed verifies that the patches and mutations.txt name the same switches.
+func checkSwitchesListed(root string) error {
 	all, err := readMutations()
 	if err != nil {
 		return err
 	}
-	paths, err := patches(root)
+	paths, err := findFiles(root, patchName)
 	if err != nil {
 		return err
 	}
@@ -73,70 +72,74 @@ func listed(root string) error {
 	return errors.Join(errs...)
 }
 
-// named are the switches of package replication, which has a table of them.
-var named = regexp.MustCompile(`(?m)^\+\trule\w+: +"([^"]+)",$`)
+// named matches the switches of package replication, which are in a table.
+var named = regexp.MustCompile(`(?m)^\+\t+rule\w+: +"([^"]+)",$`)
 
-// overlay writes the code with all switches into dir, and returns the file for `go build -overlay`. A patch that does not apply is an error: its place has changed.
-func overlay(root, dir string) (string, error) {
-	paths, err := patches(root)
+// applyPatches applies the patches of the tree at root to copies in dir. It returns the patched sources by relative path.
+func applyPatches(root, dir string) (map[string]string, error) {
+	patches, err := findFiles(root, patchName)
+	if err != nil {
+		return nil, err
+	}
+	sources := map[string]string{}
+	for _, patch := range patches {
+		text, err := os.ReadFile(patch)
+		if err != nil {
+			return nil, err
+		}
+		for _, m := range patched.FindAllStringSubmatch(string(text), -1) {
+			sources[m[1]] = ""
+		}
+	}
+	for path := range sources {
+		text, err := os.ReadFile(filepath.Join(root, path))
+		if err := errors.Join(err, writeFile(filepath.Join(dir, path), text)); err != nil {
+			return nil, err
+		}
+	}
+	if _, err := runIn(dir, "git", append([]string{"apply", "--whitespace=nowarn"}, patches...)...); err != nil {
+		return nil, err
+	}
+	for path := range sources {
+		text, err := os.ReadFile(filepath.Join(dir, path))
+		if err != nil {
+			return nil, err
+		}
+		sources[path] = string(text)
+	}
+	return sources, nil
+}
+
+// writeOverlay writes the code with all switches into dir, and returns the file for `go build -overlay`.
+func writeOverlay(dir string) (string, error) {
+	root, err := os.Getwd()
 	if err != nil {
 		return "", err
 	}
-	root, err = filepath.Abs(root)
+	sources, err := applyPatches(root, dir)
 	if err != nil {
-		return "", err
+		return "", fmt.Errorf("the patches are stale; run `make mutation-patches`: %w", err)
 	}
 	replace := map[string]string{}
-	for _, path := range paths {
-		text, err := os.ReadFile(path)
-		if err != nil {
+	for path, source := range sources {
+		// The import shares the line of the package clause, to preserve line numbers.
+		source = clause.ReplaceAllString(source, `$0; import "`+mutatePackage+`"`)
+		if err := writeFile(filepath.Join(dir, path), []byte(source)); err != nil {
 			return "", err
 		}
-		var files []string
-		for _, m := range patched.FindAllStringSubmatch(string(text), -1) {
-			files = append(files, m[1])
-			if err := copyFile(filepath.Join(dir, m[1]), filepath.Join(root, m[1])); err != nil {
-				return "", err
-			}
-		}
-		apply := exec.Command("git", "apply", "--unsafe-paths", "--whitespace=nowarn", filepath.Join(root, path))
-		apply.Dir = dir
-		apply.Env = append(os.Environ(), "GIT_CEILING_DIRECTORIES="+filepath.Dir(dir))
-		if out, err := apply.CombinedOutput(); err != nil {
-			return "", fmt.Errorf("%s does not fit the code any more; mend it by hand: %w\n%s", path, err, out)
-		}
-		for _, file := range files {
-			to := filepath.Join(dir, file)
-			text, err := os.ReadFile(to)
-			if err != nil {
-				return "", err
-			}
-			at := clause.FindStringIndex(string(text))
-			if at == nil {
-				return "", fmt.Errorf("%s has no package clause", file)
-			}
-			// On the same line, so that errors name the right ones.
-			if err := os.WriteFile(to, []byte(string(text[:at[1]])+`; import "`+switching+`"`+string(text[at[1]:])), 0o600); err != nil {
-				return "", err
-			}
-			replace[filepath.Join(root, file)] = to
-		}
+		replace[filepath.Join(root, path)] = filepath.Join(dir, path)
 	}
 	text, err := json.Marshal(map[string]any{"Replace": replace})
 	if err != nil {
 		return "", err
 	}
 	path := filepath.Join(dir, "overlay.json")
-	return path, os.WriteFile(path, text, 0o600)
+	return path, writeFile(path, text)
 }
 
-func copyFile(to, from string) error {
-	text, err := os.ReadFile(from)
-	if err == nil {
-		err = os.MkdirAll(filepath.Dir(to), 0o700)
+func writeFile(path string, text []byte) error {
+	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+		return err
 	}
-	if err == nil {
-		err = os.WriteFile(to, text, 0o600)
-	}
-	return err
+	return os.WriteFile(path, text, 0o644)
 }
