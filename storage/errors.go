@@ -10,66 +10,66 @@ import (
 
 // Errors that cross package boundaries. They are compared with errors.Is; services/rpc maps each to one Connect code and Reason.
 var (
-	// ErrCorrupt: bytes do not verify (magic, version, length, CRC, digest). Nothing of them may be used.
+	// ErrCorrupt means that data failed validation (magic, version, length, CRC or digest) and must not be used.
 	ErrCorrupt = sentinel("corrupt data")
-	// ErrNewerFormat: the bytes are of a format version or level that this build does not know. Nothing was changed.
+	// ErrNewerFormat means that this build does not support the data's format version or feature level. Nothing was changed.
 	ErrNewerFormat = sentinel("data written by a newer version")
-	// ErrTooLarge: a limit of this page would be exceeded. The wrapping text names the limit.
+	// ErrTooLarge means that a limit would be exceeded. The wrapping error names the limit.
 	ErrTooLarge = sentinel("limit exceeded")
-	// ErrInvalid: an argument or a byte string from outside is not of the form it must have.
+	// ErrInvalid means that an argument or external input is malformed.
 	ErrInvalid = sentinel("invalid argument")
 
-	// ErrFenced: the segment's replica is fenced; it takes no append again, ever.
+	// ErrFenced means that the replica is fenced and permanently rejects appends.
 	ErrFenced = sentinel("segment is fenced")
-	// ErrSealed: the segment is sealed.
+	// ErrSealed means that the segment is sealed.
 	ErrSealed = sentinel("segment is sealed")
-	// ErrUnknownSegment: this replica was never told to open the segment, or has dropped it.
-	ErrUnknownSegment = sentinel("segment is not here")
-	// ErrGap: an append that starts beyond the replica's own end.
+	// ErrUnknownSegment means that this broker never opened the segment, or has dropped it.
+	ErrUnknownSegment = sentinel("segment is not on this broker")
+	// ErrGap means that an append starts past the replica's end.
 	ErrGap = sentinel("append starts beyond the end")
-	// ErrStorageFailed: a write or sync of the data directory has failed; it takes no append and casts no vote until cleared.
+	// ErrStorageFailed means that a write or fsync in the data directory failed. The broker rejects appends and reports no end offsets to the seal protocol until the failure is cleared.
 	ErrStorageFailed = sentinel("storage has failed")
-	// ErrDamaged: the replica knows of damage in this segment; it neither votes nor is a source.
+	// ErrDamaged means that the replica is known to be corrupt. It does not count toward a seal quorum and is not a source for repair.
 	ErrDamaged = sentinel("replica is damaged")
-	// ErrDiskFull: less than the reserve is free. Retryable.
+	// ErrDiskFull means that free space is below the reserve. Retryable.
 	ErrDiskFull = sentinel("disk is full")
-	// ErrOverloaded: a queue or the journal is at its bound. Retryable.
+	// ErrOverloaded means that a queue or the journal is full. Retryable.
 	ErrOverloaded = sentinel("overloaded")
-	// ErrStaleBoot: the segment was opened under another boot of this process; it needs a pass.
+	// ErrStaleBoot means that the segment was opened before this process started and must be sealed.
 	ErrStaleBoot = sentinel("segment was opened before the restart")
-	// ErrStaleRoute: the topic, range or segment is not served here (any more); the route must be looked up again. Retryable.
+	// ErrStaleRoute means that this broker does not serve the topic, range or segment. Retryable after a new route lookup.
 	ErrStaleRoute = sentinel("stale route")
-	// ErrStaleSequence: the producer has written a newer batch to the range already. Nothing was appended.
-	ErrStaleSequence = sentinel("a newer batch of this producer is written")
-	// ErrFencedProducer: another program goes on under the producer's id, in a newer epoch. Nothing was appended.
-	ErrFencedProducer = sentinel("a newer epoch of this producer has begun")
-	// ErrResplit: a part of the batch may be in the log already. Nothing was appended: it must be cut, and each part sent by itself.
-	ErrResplit = sentinel("a part of the batch may be written already")
-	// ErrUnavailable: a shard, replica or range cannot answer now; the outcome is that nothing was done. Retryable.
+	// ErrStaleSequence means that the producer has already written a newer batch to the range. Nothing was appended.
+	ErrStaleSequence = sentinel("producer has already written a newer batch")
+	// ErrFencedProducer means that another process uses the producer ID with a newer epoch. Nothing was appended.
+	ErrFencedProducer = sentinel("producer is fenced by a newer epoch")
+	// ErrResplit means that part of the batch may already be in the log. Nothing was appended. The caller must split the batch and send each part separately.
+	ErrResplit = sentinel("part of the batch may already be written")
+	// ErrUnavailable means that a shard, replica or range cannot serve the request now. The request had no effect. Retryable.
 	ErrUnavailable = sentinel("unavailable")
-	// ErrOutcomeUnknown: the append was queued and its fate is not known. It may be in the log.
+	// ErrOutcomeUnknown means that the append was queued and may or may not be in the log.
 	ErrOutcomeUnknown = sentinel("outcome unknown")
-	// ErrBeyondEnd: a cursor or read lies beyond the end.
+	// ErrBeyondEnd means that a cursor or read is past the end.
 	ErrBeyondEnd = sentinel("beyond the end")
-	// ErrClosed: the object was closed.
+	// ErrClosed means that the receiver was closed.
 	ErrClosed = sentinel("closed")
 
-	// ErrTopicNotFound: no topic of that name or uid.
+	// ErrTopicNotFound means that no topic has the name or UID.
 	ErrTopicNotFound = sentinel("topic not found")
-	// ErrTopicExists: the name is taken by a topic with other settings or another creation nonce.
+	// ErrTopicExists means that the name is taken by a topic with different settings or a different creation nonce.
 	ErrTopicExists = sentinel("topic exists")
-	// ErrPolicyNotFound: no policy of that name.
+	// ErrPolicyNotFound means that no policy has the name.
 	ErrPolicyNotFound = sentinel("policy not found")
-	// ErrPolicyUnresolved: the topic is bound to a policy that does not exist, and the range has no segment to go on from.
+	// ErrPolicyUnresolved means that the topic's policy does not exist and the range has no previous segment to take settings from.
 	ErrPolicyUnresolved = sentinel("the topic's policy does not exist")
-	// ErrConflict: an expected version or state was not met.
+	// ErrConflict means that the expected version or state did not match.
 	ErrConflict = sentinel("conflict")
 
-	// ErrFolderRefused: the data directory can't be used by this process: newer format, other cluster, in use, or a clone. Exit 78.
+	// ErrFolderRefused means that this process cannot use the data directory: it has a newer format, belongs to another cluster, is in use, or is a clone. The exit code is 78.
 	ErrFolderRefused = sentinel("data directory refused")
 )
 
-// sentinels are the texts of the errors above. Written while the package is initialized, and never after.
+// sentinels holds the messages of the errors above. It is written only during package initialization.
 var sentinels []string
 
 func sentinel(text string) error {
@@ -77,8 +77,7 @@ func sentinel(text string) error {
 	return errors.New(text)
 }
 
-// Text is an error's text for people. What wraps a sentinel often says the same word itself, or wraps another that does ("conflict: … : conflict"):
-// here each sentinel's words stand once.
+// Text returns err's message for display, with each sentinel's message at most once. Errors that are wrapped by several layers or relayed between brokers can repeat it.
 func Text(err error) string {
 	s := withoutEchoes(err.Error())
 	for _, words := range sentinels {
@@ -93,13 +92,13 @@ func Text(err error) string {
 	return s
 }
 
-// withoutEchoes takes out a part, between colons, that says what the part before it has said.
+// withoutEchoes removes consecutive duplicates among the colon-separated parts of s.
 func withoutEchoes(s string) string {
 	parts := strings.Split(s, ": ")
 	return strings.Join(slices.Compact(parts), ": ")
 }
 
-// countWords counts where words stand in s by themselves: not in a longer word, a name or a path, nor in quotes.
+// countWords counts occurrences of words in s that are not quoted or part of a longer word, name or path.
 func countWords(s, words string) (n int) {
 	for at := 0; ; {
 		i := strings.Index(s[at:], words)
@@ -120,7 +119,7 @@ func joins(r rune) bool {
 	return r != utf8.RuneError && (unicode.IsLetter(r) || unicode.IsDigit(r) || strings.ContainsRune(`-_/"'`, r))
 }
 
-// cutPart takes out the last part of s, between colons, that is nothing but the given words.
+// cutPart removes the last colon-separated part of s that equals words.
 func cutPart(s, words string) (string, bool) {
 	for end := len(s); end > 0; {
 		i := strings.LastIndex(s[:end], ": "+words)

@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// TestTextRepeatsNothing wraps every sentinel in the ways that packages do: its words are read once, and the error is still found.
+// Each sentinel's message appears once however it is wrapped, and errors.Is still matches.
 func TestTextRepeatsNothing(t *testing.T) {
 	source, err := os.ReadFile("errors.go")
 	if err != nil {

@@ -1,7 +1,6 @@
-// Package storage is the vocabulary of Malachi's data: identities, positions of the keyspace, offsets and ends, the states a
-// range or segment can be in, and the errors that cross package boundaries. It does no I/O and imports nothing of ours.
+// Package storage defines Malachi's core types: IDs, keyspace positions, offsets, limits, and the errors that cross package boundaries. It does no I/O and imports no other Malachi package.
 //
-// All types here are values. They are safe to copy, to compare with == where comparable, and to use from any goroutine.
+// All types are values. They are safe to copy, to compare with == where comparable, and to use from any goroutine.
 package storage
 
 import (
@@ -14,8 +13,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// TopicUID names one life of a topic. It is 128 random bits, drawn at every creation, so a topic that is deleted and created
-// again under the same name never meets the old one's data. The zero value names no topic.
+// TopicUID identifies one incarnation of a topic. It is 128 random bits, so a topic that is recreated under the same name never sees the old data. The zero value means no topic.
 type TopicUID [16]byte
 
 // String is the uid as 32 lower-case hex digits.
@@ -36,11 +34,10 @@ func ParseTopicUID(s string) (TopicUID, error) {
 	return u, nil
 }
 
-// Timeline separates what a topic was before a restore from what it became after it. The first one is 0; a restore draws 64
-// random bits.
+// Timeline distinguishes a topic's history before and after a restore. The first timeline is 0; each restore generates a random one.
 type Timeline uint64
 
-// RangeID names a range for ever. Seq rises per (topic, timeline) and is never reused.
+// RangeID uniquely identifies a range. Seq increases per (topic, timeline) and is never reused.
 type RangeID struct {
 	Topic    TopicUID
 	Timeline Timeline
@@ -52,7 +49,7 @@ func (r RangeID) String() string {
 	return fmt.Sprintf("%s/%016x-%d", r.Topic, uint64(r.Timeline), r.Seq)
 }
 
-// ParseRangeID reads what String wrote. Anything else, path tricks included, is an error.
+// ParseRangeID parses the output of RangeID.String. It rejects anything else, including path traversal.
 func ParseRangeID(s string) (RangeID, error) {
 	bad := func() (RangeID, error) {
 		return RangeID{}, fmt.Errorf("range id %.80q: want <uid>/<timeline>-<seq>", s)
@@ -78,13 +75,13 @@ func ParseRangeID(s string) (RangeID, error) {
 		return bad()
 	}
 	id := RangeID{Topic: uid, Timeline: Timeline(t), Seq: uint32(n)}
-	if id.String() != s { // no second spelling of one id
+	if id.String() != s { // accept only the canonical form
 		return bad()
 	}
 	return id, nil
 }
 
-// ParseSegmentID reads what SegmentID.String wrote: <uid>/<timeline>-<range>/<seq>. Anything else is an error.
+// ParseSegmentID parses the output of SegmentID.String: <uid>/<timeline>-<range>/<seq>.
 func ParseSegmentID(s string) (SegmentID, error) {
 	at := max(strings.LastIndexByte(s, '/'), 0)
 	r, err := ParseRangeID(s[:at])
@@ -99,7 +96,7 @@ func ParseSegmentID(s string) (SegmentID, error) {
 	return SegmentID{}, fmt.Errorf("segment id %.120q: want <uid>/<timeline>-<range>/<seq>", s)
 }
 
-// SegmentID names a segment for ever. Seq rises per range and is never reused, not even by an abandoned segment.
+// SegmentID uniquely identifies a segment. Seq increases per range and is never reused, even if a segment is abandoned.
 type SegmentID struct {
 	Range RangeID
 	Seq   uint32
@@ -108,11 +105,10 @@ type SegmentID struct {
 // String is "<range>/<seq>".
 func (s SegmentID) String() string { return fmt.Sprintf("%s/%d", s.Range, s.Seq) }
 
-// Offset is the place of one record (or control batch) in its range, from 0.
+// Offset is the zero-based index of a record (or control batch) in its range.
 type Offset uint64
 
-// End is an exclusive bound: the first offset that is NOT in. Every end in Malachi is one (durable, committed, sealed, cursor).
-// It is its own type so that it can't be compared with an Offset by accident.
+// End is an exclusive upper bound on offsets. All ends (durable, committed, sealed, cursor) are exclusive. The distinct type prevents accidental comparison with an Offset.
 type End uint64
 
 // MaxOffset is the largest offset a range can reach; appends beyond it are refused.
@@ -133,7 +129,7 @@ func EndAfter(o Offset, n uint64) End { return End(uint64(o) + n) }
 // Position is a point of the keyspace [0, 2^64).
 type Position uint64
 
-// PositionOfKey is xxhash64 (seed 0) of the key's bytes: where every record of this key lives.
+// PositionOfKey returns the key's position in the keyspace: its xxhash64 with seed 0.
 func PositionOfKey(key []byte) Position { return Position(xxhash.Sum64(key)) }
 
 // MaxDepth is the largest number of bits that a slice fixes.
@@ -167,7 +163,7 @@ func (s Slice) Holds(p Position) bool { return p >= s.First() && p <= s.Last() }
 // Covers reports whether every position of t lies in s.
 func (s Slice) Covers(t Slice) bool { return s.First() <= t.First() && t.Last() <= s.Last() }
 
-// Meets reports whether some position lies in both.
+// Meets reports whether s and t share a position.
 func (s Slice) Meets(t Slice) bool { return s.Covers(t) || t.Covers(s) }
 
 // Halves are the two slices that a split makes. It panics at MaxDepth: the caller checks it.
@@ -178,7 +174,7 @@ func (s Slice) Halves() (low, high Slice) {
 	return Slice{s.Prefix << 1, s.Depth + 1}, Slice{s.Prefix<<1 | 1, s.Depth + 1}
 }
 
-// With is the slice that s and t make, if they are its halves.
+// With returns the parent slice of s and t, if they are its two halves.
 func (s Slice) With(t Slice) (whole Slice, halves bool) {
 	if s.Depth == 0 || s.Depth != t.Depth || s.Prefix^1 != t.Prefix {
 		return Slice{}, false
@@ -194,14 +190,13 @@ func (s Slice) String() string {
 	return fmt.Sprintf("%0*b/%d", int(s.Depth), s.Prefix, s.Depth)
 }
 
-// BrokerID names a broker's data directory, not a machine or an address: 64 random bits, drawn when the directory is founded.
-// Zero names none.
+// BrokerID identifies a broker's data directory, not a machine or an address. It is 64 random bits, generated when the directory is initialized. Zero means no broker.
 type BrokerID uint64
 
 // String is 16 lower-case hex digits.
 func (b BrokerID) String() string { return fmt.Sprintf("%016x", uint64(b)) }
 
-// ParseBrokerID reads what String wrote.
+// ParseBrokerID parses the output of BrokerID.String.
 func ParseBrokerID(s string) (BrokerID, error) {
 	n, err := strconv.ParseUint(s, 16, 64)
 	if err != nil || len(s) != 16 || n == 0 {
@@ -210,7 +205,7 @@ func ParseBrokerID(s string) (BrokerID, error) {
 	return BrokerID(n), nil
 }
 
-// ClusterID names a cluster: 128 random bits drawn at its founding.
+// ClusterID identifies a cluster. It is 128 random bits, generated at bootstrap.
 type ClusterID [16]byte
 
 // String is 32 lower-case hex digits.
@@ -228,16 +223,16 @@ func ParseClusterID(s string) (ClusterID, error) {
 	return ClusterID(u), nil
 }
 
-// Boot counts the starts of a broker's process. It lives on the broker's disk and is raised and synced before anything is served.
+// Boot counts a broker's process starts. It is incremented and fsynced before the broker serves requests.
 type Boot uint64
 
-// Level is the version of the cluster's commands and formats. A process refuses what a higher one wrote.
+// Level is a feature level: the version of the cluster's commands and formats. A process rejects data written at a level it does not support.
 type Level uint32
 
 const (
-	// FirstLevel is that of the first release: what was there then, and what has met no cluster yet.
+	// FirstLevel is the level of the first release, and of data directories that have not joined a cluster.
 	FirstLevel Level = 1
-	// CurrentLevel is the highest that this build understands, and that of the clusters that it founds. In an older cluster it writes what that one's level has.
+	// CurrentLevel is the highest level this build supports, and the level of clusters it bootstraps. In an older cluster, the build writes at that cluster's level.
 	CurrentLevel Level = 4
 )
 
@@ -256,7 +251,7 @@ type Digest uint64
 // Time is nanoseconds since the Unix epoch, UTC.
 type Time int64
 
-// Limits of what comes from outside, in bytes unless said. They are checked before work is done or memory is taken.
+// Input limits, in bytes unless noted. They are checked before any work or allocation.
 const (
 	MaxRecordBytes = 1 << 20 // key + value + headers of one record
 	// BatchHeaderBytes is what a batch has before its payload: see package batch.

@@ -7,7 +7,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestDamagedClaim: no flipped bit makes one claim another.
 func TestDamagedClaim(t *testing.T) {
 	c := Claim{Epoch: 12, Token: [16]byte{1, 2, 0xff}}
 	b := c.Encode()

@@ -1,4 +1,2 @@
-// Package tiering decides what happens to sealed segments: which are uploaded, which lose their local copies, and where the start of a range moves
-// to. Plan is pure: what is there, the policy and the time come in, actions come out, and whoever carries them out proposes each as a command that the
-// metadata checks again. It imports no I/O, clock, randomness or goroutine. All values may be shared; nothing is kept.
+// Package tiering plans tiered storage and retention: which sealed segments to upload, which local replicas to evict, and how far to advance each range's start offset. Make is a pure function of the segments, the policy and the time. Callers propose its actions as commands, which the metadata validates again. The package has no I/O, clock, randomness, goroutines or state.
 package tiering

@@ -9,38 +9,37 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Everything of a cluster in a bucket lies under its id: two clusters that share a bucket never meet, and a restored one is another. A name
-// says which segment and which attempt an object is of; it is used by one upload, once, and never again.
+// All of a cluster's keys start with its ID, so clusters can share a bucket; a restored cluster has a new ID. A key identifies a segment and an upload attempt, and is never reused.
 //
-//	<cluster>/OWNER
-//	<cluster>/v1/<topic>/<timeline>-<range>/<base>-<segment>-<attempt>.seg
+// 	<cluster>/OWNER
+// 	<cluster>/v1/<topic>/<timeline>-<range>/<base>-<segment>-<attempt>.seg
 //
-// Base has 20 digits, so that a listing is in the order of offsets.
+// The base offset has 20 digits, so listings are in offset order.
 
-// Owner is the object that says whose a cluster's names are.
+// Owner returns the key of the notice that marks a cluster's prefix.
 func Owner(c storage.ClusterID) string { return hex.EncodeToString(c[:]) + "/OWNER" }
 
-// Name is what the name of a segment's object says.
+// Name holds the components of a segment's object key.
 type Name struct {
 	Segment storage.SegmentID
 	Base    storage.Offset
 	Attempt uint32
 }
 
-// Segments is what the names of all segments of a cluster begin with.
+// Segments returns the key prefix of a cluster's segments.
 func Segments(c storage.ClusterID) string { return hex.EncodeToString(c[:]) + "/v1/" }
 
-// OfTopic is what the names of all segments of one topic begin with.
+// OfTopic returns the key prefix of a topic's segments.
 func OfTopic(c storage.ClusterID, t storage.TopicUID) string { return Segments(c) + t.String() + "/" }
 
-// Key is the name of an object in a bucket.
+// Key returns the object key.
 func (n Name) Key(c storage.ClusterID) string {
 	return fmt.Sprintf("%s%s/%020d-%d-%d.seg", Segments(c), n.Segment.Range, uint64(n.Base), n.Segment.Seq, n.Attempt)
 }
 
-// ParseKey reads what Key wrote. Anything else is an error: what cannot be read is nobody's to delete.
+// ParseKey is the strict inverse of Key. Objects whose keys do not parse must not be deleted.
 func ParseKey(c storage.ClusterID, key string) (Name, error) {
-	bad := fmt.Errorf("object %.200q is no segment of cluster %x: %w", key, c[:], storage.ErrInvalid)
+	bad := fmt.Errorf("object %.200q is not a segment of cluster %x: %w", key, c[:], storage.ErrInvalid)
 	rest, ok := strings.CutPrefix(key, Segments(c))
 	at := strings.LastIndexByte(rest, '/')
 	if !ok || at < 0 {

@@ -11,8 +11,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestNames: a name reads back as it was written, two segments or attempts never share one, names are in the order of offsets, and what is of another
-// cluster, or of nobody, is not read.
+// Keys are also unique, and foreign keys do not parse.
 func TestNames(t *testing.T) {
 	inv.Covers(t, "INV-T3")
 	c := storage.ClusterID{7, 1}

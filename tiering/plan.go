@@ -7,7 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Limit is a bound that a policy sets, or that is off. A bound of zero is a bound: nothing is kept beyond it. The zero Limit is off.
+// Limit is an optional policy limit. The zero value is off, which differs from a limit of zero.
 type Limit[T ~int64 | ~uint64] struct {
 	On    bool
 	Value T
@@ -16,49 +16,47 @@ type Limit[T ~int64 | ~uint64] struct {
 // Max is a limit that is on.
 func Max[T ~int64 | ~uint64](v T) Limit[T] { return Limit[T]{true, v} }
 
-// Policy is what a topic's policy says of tiers and retention, every field resolved.
+// Policy holds a topic's resolved tiering and retention settings.
 type Policy struct {
-	// Resolved is false where the policy cannot be told. Then nothing expires and nothing moves.
+	// Resolved is false if the policy is unknown, which suspends all policy-driven actions.
 	Resolved bool
 	// Tiering uploads sealed segments once they are Delay old.
 	Tiering bool
 	Delay   time.Duration
-	// RetentionAge counts from the seal, or from the restore that brought a segment back. RetentionBytes counts every sealed segment of the topic once, wherever it
-	// lies, but nothing that came back within the last RestoredStay.
+	// RetentionAge counts from a segment's seal or restore. RetentionBytes counts each sealed segment once, in any tier, except those within RestoreGrace.
 	RetentionAge   Limit[time.Duration]
 	RetentionBytes Limit[uint64]
-	// LocalAge and LocalBytes bound what of the tiered segments has local copies too; bytes count one copy.
+	// LocalAge and LocalBytes limit local retention of uploaded segments. Bytes are counted for one replica.
 	LocalAge   Limit[time.Duration]
 	LocalBytes Limit[uint64]
 	// ProducerExpiry is how long the newest sealed segment of a range stays local: its producers' sequences are read from it.
 	ProducerExpiry time.Duration
-	// Bucket is the URL of the bucket that sealed segments go to, and StorageClass the store's word for how it keeps them. The plan does not depend on them.
+	// Bucket and StorageClass select the upload destination. The plan does not depend on them.
 	Bucket, StorageClass string
 }
 
-// Segment is what the plan needs of a segment's record.
+// Segment is the planner's view of a segment.
 type Segment struct {
 	Seq       uint32
 	Base      storage.Offset
-	End       storage.End // of a closed one
+	End       storage.End // unset while open
 	Open      bool
 	Abandoned bool
 	Bytes     uint64 // data and footer
 	SealTime  storage.Time
-	Restored  storage.Time // when a restore brought it back; 0: it was written here
+	Restored  storage.Time // restore time, or 0
 	Tiered    bool         // its object is recorded
-	Local     int          // local copies that are wanted
-	// Pinned: a reader or an upload uses a local copy now.
+	Local     int          // target number of local replicas
+	// Pinned is set while a read or upload uses a local replica.
 	Pinned bool
-	// Deleted: the start of the range lies beyond it already.
+	// Deleted is set if the segment is before the range's start offset.
 	Deleted bool
 }
 
-// RestoredStay is how long retention by size leaves alone what a restore brought back, and does not count it: whoever restores wants to look at it first. No disk
-// waits for its room, because it has no local copies.
+// RestoredStay exempts restored segments from size-based retention, so that the operator can inspect them. They use no local disk space.
 const RestoredStay = 24 * time.Hour
 
-// since is from when on retention counts: what a restore brings back late must not go at once.
+// since returns the restore time or seal time, so that old restored data does not expire immediately.
 func (s *Segment) since() storage.Time {
 	if s.Restored > 0 {
 		return s.Restored
@@ -66,7 +64,7 @@ func (s *Segment) since() storage.Time {
 	return s.SealTime
 }
 
-// holds reports whether the segment is a sealed one with data that lives.
+// holds reports whether the segment is sealed, non-empty and not deleted.
 func (s *Segment) holds() bool {
 	return !s.Open && !s.Abandoned && !s.Deleted && s.End > storage.EndBefore(s.Base)
 }
@@ -78,17 +76,17 @@ type Range struct {
 	Segments []Segment
 }
 
-// Kind is what is to be done.
+// Kind is the type of an action.
 type Kind uint8
 
 // The kinds of actions.
 const (
-	Upload  Kind = iota + 1 // of Segment, to the bucket
-	Evict                   // the local copies of Segment: no more than Local are wanted
-	Advance                 // the start of the range to Start
+	Upload  Kind = iota + 1 // upload Segment
+	Evict                   // reduce Segment to Local replicas
+	Advance                 // move Range's start offset to Start
 )
 
-// Action is one thing to do. The order of a plan's actions is the order in which they are wanted: oldest seal first.
+// Action is one step of a plan. Actions are in priority order, oldest segment first.
 type Action struct {
 	Kind    Kind
 	Segment storage.SegmentID
@@ -103,17 +101,17 @@ type Input struct {
 	// ClockTrusted is false while the clock disagrees with others': then nothing is deleted or expired by time or by size.
 	ClockTrusted bool
 	Policy       Policy
-	// Room is how many bytes of local copies the disks need back, whatever the policy keeps; tiered ones go, oldest first. It asks no clock.
+	// Room is the disk space to free by evicting uploaded segments, oldest first, regardless of local retention and ClockTrusted.
 	Room   uint64
 	Ranges []Range
-	// Terse leaves Plan.Why out, which costs more than all else where there are many segments.
+	// Terse omits Plan.Why, which dominates the cost for large topics.
 	Terse bool
 }
 
-// Plan is what is to be done, and for each sealed segment why it is still where it is.
+// Plan lists the due actions and explains why other segments are waiting.
 type Plan struct {
 	Actions []Action
-	// Why is by segment, of those with data that live after the plan: in words for people.
+	// Why holds human-readable reasons for the segments that remain.
 	Why map[storage.SegmentID]string
 }
 
@@ -123,7 +121,7 @@ type place struct {
 	s *Segment
 }
 
-// Make makes the plan. Equal inputs give equal plans.
+// Make computes the plan deterministically.
 func Make(in Input) Plan {
 	p := planner{in: in, why: map[storage.SegmentID]string{}, last: make([]*Segment, len(in.Ranges))}
 	for i := range in.Ranges {
@@ -160,7 +158,7 @@ func (p *planner) say(id storage.SegmentID, why string) {
 	}
 }
 
-// older orders by when retention counts from, then by seal time, range and seq, so that equal times have one order.
+// older is a total order by retention start, seal time, range and seq.
 func (p *planner) older(a, b place) int {
 	switch {
 	case a.s.since() != b.s.since():
@@ -180,17 +178,17 @@ func cmp(less bool) int {
 	return 1
 }
 
-// past reports whether a time lies at least d back. A time in the future does not.
+// past reports whether t is at least d in the past.
 func (p *planner) past(t storage.Time, d time.Duration) bool {
 	return t <= p.in.Now && p.in.Now-t >= storage.Time(d)
 }
 
-// stays reports whether retention by size leaves a segment alone, because it came back just now.
+// stays reports whether a segment is exempt from size-based retention.
 func (p *planner) stays(s *Segment) bool {
 	return s.Restored > 0 && !p.past(s.Restored, RestoredStay)
 }
 
-// expire moves the starts of ranges: over a prefix of whole sealed segments, never over the open one (INV-T5).
+// expire advances range start offsets over a prefix of whole sealed segments, never over an open one (INV-T5).
 func (p *planner) expire() {
 	p.gone = map[storage.SegmentID]bool{}
 	pol := p.in.Policy
@@ -225,7 +223,7 @@ func (p *planner) expire() {
 		}
 		tooMuch := pol.RetentionBytes.On && total > pol.RetentionBytes.Value
 		if !tooOld && !tooMuch {
-			break // the others are younger, and all together are not too much
+			break // the rest is newer and within the size limit
 		}
 		p.gone[p.id(place{r, s})] = true
 		if !p.stays(s) {
@@ -242,7 +240,7 @@ func (p *planner) expire() {
 	}
 }
 
-// skip passes over what holds nothing, or is deleted already.
+// skip advances front[r] past empty and deleted segments.
 func (p *planner) skip(r int, front []int) {
 	segs := p.in.Ranges[r].Segments
 	for front[r] < len(segs) && !segs[front[r]].Open && !segs[front[r]].holds() {
@@ -264,7 +262,7 @@ func (p *planner) oldestFront(front []int) (best int, ok bool) {
 	return best, ok
 }
 
-// upload wants every sealed segment in the bucket that has no object and stays.
+// upload adds an upload for each unexpired sealed segment without an object.
 func (p *planner) upload() {
 	for _, l := range p.live {
 		id := p.id(l)
@@ -272,10 +270,10 @@ func (p *planner) upload() {
 		case p.gone[id]:
 		case l.s.Tiered:
 		case !p.in.Policy.Resolved:
-			p.say(id, "its policy cannot be told: nothing moves")
+			p.say(id, "its policy is unresolved: tiering is suspended")
 		case !p.in.Policy.Tiering:
 			p.say(id, "tiering is off")
-		case l.s.SealTime <= p.in.Now && !p.past(l.s.SealTime, p.in.Policy.Delay): // a time to come was told by a wrong clock: no reason to wait
+		case l.s.SealTime <= p.in.Now && !p.past(l.s.SealTime, p.in.Policy.Delay): // a future seal time comes from a wrong clock, so do not wait for it
 			p.say(id, "not uploaded before the policy's delay")
 		default:
 			p.say(id, "not uploaded yet")
@@ -284,7 +282,7 @@ func (p *planner) upload() {
 	}
 }
 
-// evict wants the local copies of tiered segments gone that are beyond local retention, or that the disks need.
+// evict evicts uploaded segments that exceed local retention or whose space is needed.
 func (p *planner) evict() {
 	local, room := uint64(0), p.in.Room
 	for _, l := range p.live {
@@ -308,18 +306,18 @@ func (p *planner) evict() {
 	}
 }
 
-// keeps says why a tiered segment keeps its local copies, or nothing.
+// keeps returns why an uploaded segment keeps its local replicas, or "" if it can be evicted.
 func (p *planner) keeps(l place, local, room uint64) string {
 	pol := p.in.Policy
 	switch {
 	case l.s.Pinned:
-		return "a reader or an upload uses it"
+		return "in use by a read or an upload"
 	case p.last[l.r] == l.s && !p.past(l.s.SealTime, pol.ProducerExpiry):
-		return "the newest of its range: producers' sequences are read from it"
+		return "the newest of its range: needed for producer deduplication"
 	case room > 0:
 		return ""
 	case !pol.Resolved:
-		return "its policy cannot be told: nothing moves"
+		return "its policy is unresolved: tiering is suspended"
 	case !p.in.ClockTrusted:
 		return "clock_skew: nothing is expired"
 	case pol.LocalAge.On && p.past(l.s.SealTime, pol.LocalAge.Value), pol.LocalBytes.On && local > pol.LocalBytes.Value:

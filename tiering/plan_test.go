@@ -84,7 +84,7 @@ func TestRetention(t *testing.T) {
 	check(t, "a policy that cannot be told", unknown)
 }
 
-// TestRestoredStay: what a restore brings back, however old it is, has all of its retention from then on, and a day whatever its size; what is written meanwhile is bounded as ever.
+// Restored data is also exempt from the size limit for a day, while new data is not.
 func TestRestoredStay(t *testing.T) {
 	inv.Covers(t, "INV-T5")
 	to := func(r uint32, at storage.Offset) Action { return Action{Kind: Advance, Range: rangeID(r), Start: at} }
@@ -164,9 +164,7 @@ func draw(t *rapid.T) Input {
 	return in
 }
 
-// TestPlansAreSafe: whatever a topic looks like, its plan deletes no open and no interior segment, nothing inside the limits, nothing while policy or clock
-// cannot be relied on; takes no local copy of what has no object, is in use, or is the newest of its range within the producers' window; and once it was
-// carried out, a second look finds nothing more to delete or evict.
+// Random plans never delete open, interior or retained segments, or act on an unknown policy or untrusted clock. They never evict segments that are not uploaded, in use or needed for deduplication. Replanning finds nothing more to do.
 func TestPlansAreSafe(t *testing.T) {
 	inv.Covers(t, "INV-T2", "INV-T5", "INV-O2")
 	kinds := map[Kind]int{}

@@ -125,7 +125,7 @@ func TestDamagedVoteFillsNoQuorum(t *testing.T) {
 			if s := w.Segment(seg.ID); s.State != metadata.SegmentOpen {
 				t.Fatalf("%v: sealed at %d by one vote", fault, s.End)
 			}
-			if by := c.Blocked(seg.ID.Range); !strings.Contains(by, "1 of 3 replicas vote, 2 are needed") || !strings.Contains(by, fault.Error()) {
+			if by := c.Blocked(seg.ID.Range); !strings.Contains(by, "1 of 3 replicas confirmed the fence, 2 are needed") || !strings.Contains(by, fault.Error()) {
 				t.Errorf("blocked by %q", by)
 			}
 			w.Do(func() { w.Brokers[brokerB].Unreachable = false })
@@ -150,7 +150,7 @@ func TestBlockedRangeIsToldAndComesBack(t *testing.T) {
 		done := beside(c, seg.ID, replication.ReasonRestart)
 		after(time.Minute)
 		by := c.AllBlocked()
-		if len(by) != 1 || by[seg.ID.Range] != "1 of 3 replicas answer, 2 are needed" {
+		if len(by) != 1 || by[seg.ID.Range] != "1 of 3 replicas are reachable, 2 are needed" {
 			t.Fatalf("blocked: %v", by)
 		}
 		told, err := NewServer(c).Blocked(t.Context(), nil)
@@ -216,7 +216,7 @@ func TestWhoWaitsForABlockedRangeIsTold(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
 		_, err := c.EnsureHead(ctx, seg.ID.Range.Topic, seg.ID.Range)
-		if !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), "1 of 3 replicas answer, 2 are needed") {
+		if !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), "1 of 3 replicas are reachable, 2 are needed") {
 			t.Fatalf("the caller is told %v", err)
 		}
 		after(ensureOpenTimeout) // the work of the call that was given up

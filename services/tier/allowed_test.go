@@ -31,7 +31,7 @@ func allowing(urls ...string) restore.Wanted {
 	}}
 }
 
-// TestRestoreBringsNoBucketIn: a topic does not come back with a policy whose bucket its caller may not name, and does once there is a policy of that name.
+// The restore succeeds once a policy of that name exists.
 func TestRestoreBringsNoBucketIn(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		far, policy := "s3://far/x", "far"
@@ -65,8 +65,7 @@ func TestRestoreBringsNoBucketIn(t *testing.T) {
 	})
 }
 
-// TestRestoreOpensNoBucketUnasked: a bucket that only a manifest names is opened for somebody who may name it, or where the cluster uses it. Else the topic comes back without what is there, if that
-// is wanted.
+// A bucket named only by a manifest is opened if the caller may use it or the cluster already does. Otherwise the topic can be restored without it.
 func TestRestoreOpensNoBucketUnasked(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		const url = "s3://other/x"

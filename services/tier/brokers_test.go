@@ -10,7 +10,7 @@ import (
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 
-// TestBucketKnowsTheBrokers: the bucket says where the brokers of the cluster are found now, also after one has come, moved or gone.
+// The list follows added, moved and removed brokers.
 func TestBucketKnowsTheBrokers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)

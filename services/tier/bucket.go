@@ -19,38 +19,36 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
-// Move says where a bucket lies now.
+// Move is a request to change a bucket's location.
 type Move struct {
 	From, To string // URLs
-	// DryRun only looks what is there.
+	// DryRun only checks the destination.
 	DryRun bool
-	// WithoutMissing moves it though something is missing.
+	// WithoutMissing allows the move even if objects are missing at the destination.
 	WithoutMissing bool
 }
 
-// Moved is what a move found.
+// Moved is the result of MoveBucket.
 type Moved struct {
-	Segments int // on record in the old place
+	Segments int // in the source, according to the metadata
 	Bytes    uint64
-	Missing  sweep.Sum // of these, in the new place
+	Missing  sweep.Sum // not found at the destination
 	Done     bool
 }
 
-// MoveBucket records that a bucket lies elsewhere now, if everything that is on record there is found in the new place. The old one need not exist any more, and neither is
-// written to. While tiering is not paused, something may be uploaded to the old place behind the look, or lose its last copy: then it refuses. Errors: storage.ErrInvalid (a URL is
-// none, nothing is on record there, or there is no bucket in the new place), storage.ErrConflict (not paused, or another copy of this cluster writes there), storage.ErrUnavailable.
+// MoveBucket records a bucket's new location after checking that the destination has all its objects. It writes to neither bucket, and the source need not exist. Tiering must be paused, because an upload or eviction could otherwise race with the check. Errors: storage.ErrInvalid (bad URL, unused source, or missing destination), storage.ErrConflict (not paused, or a clone of this cluster writes to the destination), storage.ErrUnavailable.
 func (s *Service) MoveBucket(ctx context.Context, m Move) (out Moved, err error) {
 	st, err := s.deps.ControlPlane.ReadState(ctx)
 	if err != nil {
 		return out, err
 	}
 	if !st.TieringPaused && !m.DryRun {
-		return out, fmt.Errorf("tiering is not paused, so that more may go to the old place: malachi tiering pause, copy what is new there, and again: %w", storage.ErrConflict)
+		return out, fmt.Errorf("cannot move the bucket while tiering is active: run `malachi tiering pause`, copy any new objects, then retry: %w", storage.ErrConflict)
 	}
 	moves := []root.MoveBucket{{From: m.From, To: m.To}}
 	source, err1 := bucketurl.ReadOnly(m.From)
 	at, err2 := bucketurl.ReadOnly(m.To)
-	if err1 == nil && err2 == nil && source != m.From { // restored segments know their source so
+	if err1 == nil && err2 == nil && source != m.From { // restored segments refer to their source by its read-only URL
 		moves = append(moves, root.MoveBucket{From: source, To: at})
 	}
 	b, err := s.there(ctx, moves[len(moves)-1].To)
@@ -61,7 +59,7 @@ func (s *Service) MoveBucket(ctx context.Context, m Move) (out Moved, err error)
 	if moves, err = s.compare(ctx, st, b, moves, &out); err != nil {
 		return out, err
 	}
-	if to, err := s.there(ctx, moves[0].To); err != nil { // it may be good enough for reading only
+	if to, err := s.there(ctx, moves[0].To); err != nil { // the destination may be usable only for reading
 		return out, err
 	} else if err := to.Close(); err != nil {
 		return out, err
@@ -73,19 +71,19 @@ func (s *Service) MoveBucket(ctx context.Context, m Move) (out Moved, err error)
 	version := st.TieringVersion
 	for _, c := range moves {
 		c.ExpectVersion, c.KeepClaim = version, keep
-		if st.Place(c.From).URL != c.To { // else a move that was broken off has come so far
+		if st.Place(c.From).URL != c.To { // otherwise an interrupted move already did this step
 			version++
 		}
 		if err := s.deps.ControlPlane.MoveBucket(ctx, c); err != nil {
 			return out, err
 		}
 	}
-	s.log.InfoContext(ctx, "a bucket lies elsewhere now", "from", m.From, "to", m.To, "segments", out.Segments, "missing", out.Missing.Count)
+	s.log.InfoContext(ctx, "bucket moved", "from", m.From, "to", m.To, "segments", out.Segments, "missing", out.Missing.Count)
 	out.Done = true
 	return out, nil
 }
 
-// there opens a bucket that must be there.
+// there opens a bucket without creating it.
 func (s *Service) there(ctx context.Context, url string) (buckets.Opened, error) {
 	b, err := s.Buckets.OpenExisting(ctx, url)
 	switch {
@@ -97,7 +95,7 @@ func (s *Service) there(ctx context.Context, url string) (buckets.Opened, error)
 	return b, nil
 }
 
-// compare looks in the new place for every object on record in the old one, and returns the moves that are of anything.
+// compare checks b for every object that the metadata places in the source, and returns the moves that affect an object or claim.
 func (s *Service) compare(ctx context.Context, st *root.State, b objectstore.Bucket, moves []root.MoveBucket, out *Moved) ([]root.MoveBucket, error) {
 	used := make([]bool, len(moves))
 	var known []string
@@ -131,12 +129,12 @@ func (s *Service) compare(ctx context.Context, st *root.State, b objectstore.Buc
 		}
 	}
 	if len(needed) == 0 {
-		return nil, fmt.Errorf("nothing is on record in %s; there is in %q: %w", moves[0].From, known, storage.ErrInvalid)
+		return nil, fmt.Errorf("the metadata has no objects in %s; buckets in use: %q: %w", moves[0].From, known, storage.ErrInvalid)
 	}
 	return needed, nil
 }
 
-// look finds which objects of a topic's segments are not in a bucket with their size.
+// look adds segs to out, noting objects that are missing from b or have the wrong size.
 func (s *Service) look(ctx context.Context, b objectstore.Bucket, segs []*metadata.Segment, out *Moved) error {
 	sizes, listed := map[string]int64{}, map[string]bool{}
 	for _, seg := range segs {
@@ -158,20 +156,19 @@ func (s *Service) look(ctx context.Context, b objectstore.Bucket, segs []*metada
 		if there && size == int64(seg.Object.Bytes) {
 			continue
 		}
-		why := "not there"
+		why := "not found"
 		if there {
-			why = fmt.Sprintf("it has %d bytes there", size)
+			why = fmt.Sprintf("has %d bytes at the destination", size)
 		}
 		if len(seg.Replicas) > 0 {
-			why += "; brokers have copies"
+			why += "; local replicas exist"
 		}
 		out.Missing.Add(sweep.Item{Key: key, Bytes: int64(seg.Object.Bytes), Why: why})
 	}
 	return nil
 }
 
-// standing reports whether the claim on record for the new place is the one that stands there, and not that of the old place, whose copy should be there. Neither: another copy
-// of this cluster writes there, which is storage.ErrConflict.
+// standing returns true if the destination holds the claim already recorded for it, and false if it holds a copy of the source's claim. Any other claim belongs to a clone of this cluster: storage.ErrConflict.
 func (s *Service) standing(ctx context.Context, st *root.State, b objectstore.Bucket, m Move) (keep bool, err error) {
 	if c := st.Claim(m.To); c.Epoch > 0 {
 		if at, last, err := claim.Standing(ctx, b, s.Buckets.Cluster, c.Epoch); err != nil || last && at.Token == c.Token {
@@ -184,7 +181,7 @@ func (s *Service) standing(ctx context.Context, st *root.State, b objectstore.Bu
 	}
 	at, last, err := claim.Standing(ctx, b, s.Buckets.Cluster, c.Epoch)
 	ours := last && at.Token == c.Token
-	if err == nil && last && at.Epoch == 0 { // it was recorded behind the copying, or while the old place did not answer: it is written next
+	if err == nil && last && at.Epoch == 0 { // recorded after the copy or during a source outage; it will be written next
 		ours, err = s.copied(ctx, b, st.Place(m.From).URL, c.Epoch)
 	}
 	if err == nil && !ours {
@@ -193,7 +190,7 @@ func (s *Service) standing(ctx context.Context, st *root.State, b objectstore.Bu
 	return false, err
 }
 
-// copied reports whether the newest claim below an epoch that stands in b stands in the old place, too. One that does not answer any more cannot contradict.
+// copied reports whether b's latest claim below epoch matches the source's. An unreachable source counts as a match.
 func (s *Service) copied(ctx context.Context, b objectstore.Bucket, old string, epoch uint64) (bool, error) {
 	for epoch--; epoch > 0; epoch-- {
 		at, _, err := claim.Standing(ctx, b, s.Buckets.Cluster, epoch)
@@ -213,13 +210,12 @@ func (s *Service) copied(ctx context.Context, b objectstore.Bucket, old string, 
 	return true, nil
 }
 
-// Reclaim says for a person that no other copy of this cluster is at work on a bucket; empty: the broker's own. Errors: storage.ErrConflict (one is, or has written what
-// contradicts this cluster), storage.ErrInvalid (there is no such bucket), storage.ErrUnavailable.
+// Reclaim takes a bucket back after an operator confirms that no clone of this cluster uses it. An empty url means the default bucket. Errors: storage.ErrConflict (a clone is active or wrote conflicting data), storage.ErrInvalid (unknown bucket), storage.ErrUnavailable.
 func (s *Service) Reclaim(ctx context.Context, url string) error {
 	url = cmp.Or(url, s.cfg.Bucket)
 	at := s.Topics.Place(url).URL // it may have moved
 	if !slices.Contains(s.Buckets.Claimed(), at) {
-		return fmt.Errorf("this cluster writes to no bucket %q: %w", url, storage.ErrInvalid)
+		return fmt.Errorf("this cluster does not write to bucket %q: %w", url, storage.ErrInvalid)
 	}
 	b, err := s.Buckets.Get(ctx, at)
 	if err != nil {
@@ -228,7 +224,7 @@ func (s *Service) Reclaim(ctx context.Context, url string) error {
 	if err := s.Manifests.CheckMerged(ctx, b); err != nil {
 		return err
 	}
-	// Also if this broker has not given it up: another one may have.
+	// Reclaim even if this broker holds the claim: another broker may have lost it.
 	err = b.Reclaim(ctx)
 	if err != nil && !errors.Is(err, claim.ErrTaken) {
 		return err
@@ -237,7 +233,7 @@ func (s *Service) Reclaim(ctx context.Context, url string) error {
 		return cerr
 	}
 	if err != nil {
-		return fmt.Errorf("another copy of this cluster is at work on %s and has objected: %w", url, storage.ErrConflict)
+		return fmt.Errorf("a clone of this cluster is still using %s: %w", url, storage.ErrConflict)
 	}
 	return nil
 }

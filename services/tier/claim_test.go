@@ -25,8 +25,7 @@ func names(t testing.TB, b objectstore.Bucket, prefix string) (out []string) {
 	return out
 }
 
-// TestCopyOfAFolderTouchesNothing: a copy of a cluster that is started beside it, or after it, neither writes to its bucket nor deletes there, says so, and keeps its own
-// copies; the original goes on. With a bucket of its own the copy works.
+// A clone neither writes nor deletes, reports why, and keeps its replicas. The original continues, and the clone works with its own bucket.
 func TestCopyOfAFolderTouchesNothing(t *testing.T) {
 	inv.Covers(t, "INV-D9", "INV-T2", "INV-T3")
 	bubble(t, func(t *testing.T, w *world) {
@@ -81,7 +80,7 @@ func TestCopyOfAFolderTouchesNothing(t *testing.T) {
 	})
 }
 
-// TestReclaim: a backup was tried out while the cluster was off. The cluster has its bucket back once somebody says that the copy is gone, and not while it is at work.
+// A backup ran while the cluster was down. Reclaim succeeds only after that clone has stopped.
 func TestReclaim(t *testing.T) {
 	inv.Covers(t, "INV-T9", "INV-D9")
 	bubble(t, func(t *testing.T, w *world) {
@@ -114,7 +113,7 @@ func TestReclaim(t *testing.T) {
 	})
 }
 
-// TestSetBackIsSeen: a cluster that was set back to a snapshot finds manifests of versions that it does not have yet, although no broker had started in between.
+// Newer manifest versions reveal the rollback even if no broker restarted in between.
 func TestSetBackIsSeen(t *testing.T) {
 	inv.Covers(t, "INV-D9", "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
@@ -154,7 +153,7 @@ func TestSetBackIsSeen(t *testing.T) {
 	})
 }
 
-// TestReclaimMoved: a bucket that has moved is taken back under the URL that configurations still have.
+// A moved bucket can be reclaimed by its old URL.
 func TestReclaimMoved(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		w.others = map[string]*memstore.Store{"mem:/moved": w.store}
@@ -181,7 +180,7 @@ func TestReclaimMoved(t *testing.T) {
 	})
 }
 
-// TestUploadsWaitForObjections: after a restart nothing is written until others have had the time to object; a new bucket takes it at once.
+// After a restart, writes wait for the objection period. A new bucket is usable immediately.
 func TestUploadsWaitForObjections(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	bubble(t, func(t *testing.T, w *world) {
@@ -207,7 +206,7 @@ func TestUploadsWaitForObjections(t *testing.T) {
 	})
 }
 
-// TestBucketInOtherWords: a cluster knows its own bucket when a URL says the same in other words, also while both are in use, and after one of them has moved.
+// This also holds while both URLs are in use and after one has moved.
 func TestBucketInOtherWords(t *testing.T) {
 	inv.Covers(t, "INV-T9")
 	bubble(t, func(t *testing.T, w *world) {

@@ -26,7 +26,6 @@ func (w *world) listen() *bytes.Buffer {
 	return &log
 }
 
-// TestBucketRefuses: a bucket that refuses everything from the start is told once, and not with each try until the next sweep.
 func TestBucketRefuses(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		log := w.listen()
@@ -40,7 +39,7 @@ func TestBucketRefuses(t *testing.T) {
 	})
 }
 
-// TestBucketAtFault: a broker names a store that lies about conditional puts, once in its log and for as long as it lies in its status; uploads go on.
+// The fault is logged once and stays in the status while it lasts. Uploads continue.
 func TestBucketAtFault(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		log := w.listen()

@@ -41,8 +41,7 @@ func unexplained(t *testing.T, s *memstore.Store) (out []string) {
 	return out
 }
 
-// TestNoObjectWithoutAManifest: topics that appear all the time, brokers that die and stores that fail: at any moment a manifest names the range of each object that is
-// there, and all that was recorded as uploaded comes back from the bucket alone, though no leader ever wrote a manifest.
+// Under broker crashes and store failures, a manifest always covers every object's range, so all recorded uploads are restorable even if no leader wrote a manifest.
 func TestNoObjectWithoutAManifest(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	for seed := range uint64(5) {
@@ -99,8 +98,7 @@ func TestNoObjectWithoutAManifest(t *testing.T) {
 	}
 }
 
-// TestUploadsWaitForTheirManifest: where manifests cannot be written nothing is uploaded, status says why, and it goes on by itself. One manifest does for a range, one
-// more for another bucket.
+// Uploads stop while manifests fail, and resume automatically. One manifest per range and bucket suffices.
 func TestUploadsWaitForTheirManifest(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		w.leader = 0
@@ -139,7 +137,7 @@ func TestUploadsWaitForTheirManifest(t *testing.T) {
 	})
 }
 
-// TestLossIsExplained: of a segment of which a part was given up, the object holds less than older manifests say: one that tells of the loss comes first.
+// The new object holds less than older manifests describe, so the manifest must be written first.
 func TestLossIsExplained(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {

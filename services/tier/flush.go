@@ -14,33 +14,30 @@ import (
 )
 
 const (
-	// flushLook is how often a flush looks at the record whether it is done, and flushAsk how often it asks the store.
+	// A flush polls the metadata every flushPollInterval and the bucket every flushVerifyInterval.
 	flushLook = 200 * time.Millisecond
 	flushAsk  = time.Second
 )
 
-// Left is what a flush still waits for.
+// Left describes the work that a flush is waiting for.
 type Left struct {
 	Topic    string
-	Open     int    // segments with records that are not closed yet
-	Segments int    // closed ones without an object
+	Open     int    // non-empty segments that are not sealed yet
+	Segments int    // sealed segments without an object
 	Bytes    uint64 // of those
 	Missing  int    // objects that the store has lost
-	// Next is who has to upload the first of them; 0: nobody who is there holds a copy.
+	// Next is the broker that uploads the next segment, or 0 if no live broker has a replica.
 	Next storage.BrokerID
 }
 
-// Flush closes the open segments of a topic that have records and returns once the store has shown everything that was acknowledged before the call, with a
-// manifest that says so. What the store has lost is uploaded anew. told, if not nil, is told now and then what is left. Errors: storage.ErrTopicNotFound,
-// storage.ErrInvalid (the topic is not tiered), storage.ErrConflict (tiering is paused, or another copy of this cluster has the bucket), storage.ErrCorrupt (the store has
-// lost something of which no copy is left; all else is there), storage.ErrUnavailable with what was left when ctx ended.
+// Flush seals a topic's non-empty open segments and waits until all records acknowledged before the call are in the bucket, with a manifest. Missing objects are re-uploaded. progress, if not nil, is called periodically. Errors: storage.ErrTopicNotFound, ErrInvalid (the topic is not tiered), ErrConflict (tiering is paused, or a clone owns the bucket), ErrCorrupt (a missing object has no replica; the rest is flushed), ErrUnavailable (ctx ended).
 func (s *Service) Flush(ctx context.Context, name string, told func(Left)) error {
 	return s.FlushTo(ctx, name, "", told)
 }
 
-// UnfinishedError is how a flush ends early.
+// UnfinishedError reports a flush that ended before completion.
 type UnfinishedError struct {
-	// Cursor is where the flush was to end, for FlushTo.
+	// Cursor is the flush's target. Pass it to FlushTo to resume.
 	Cursor string
 	error
 }
@@ -48,7 +45,7 @@ type UnfinishedError struct {
 // Unwrap gives the cause.
 func (e *UnfinishedError) Unwrap() error { return e.error }
 
-// FlushTo is Flush for what lies before a cursor; empty: what was acknowledged before the call. It may fail with an UnfinishedError, or because the cursor is none of the topic.
+// FlushTo is Flush for the records before cursor; an empty cursor means the committed end. It also fails with *UnfinishedError, or if the cursor is invalid for the topic.
 func (s *Service) FlushTo(ctx context.Context, name, cursor string, told func(Left)) error {
 	t, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 	if err == nil {
@@ -58,7 +55,7 @@ func (s *Service) FlushTo(ctx context.Context, name, cursor string, told func(Le
 		return err
 	}
 	if s.Topics.Paused() {
-		return fmt.Errorf("flush topic %s: tiering is paused: malachi tiering resume: %w", name, storage.ErrConflict)
+		return fmt.Errorf("flush topic %s: tiering is paused: run `malachi tiering resume`: %w", name, storage.ErrConflict)
 	}
 	if !s.Topics.Policy(t).Tiering {
 		return fmt.Errorf("flush topic %s: its policy has tiering off, or there is no bucket: %w", name, storage.ErrInvalid)
@@ -100,8 +97,7 @@ func (s *Service) FlushTo(ctx context.Context, name, cursor string, told func(Le
 	}
 }
 
-// shown returns nil and none if the store shows all objects of a topic below the ends, and its manifest is written. Else it has those that are missing uploaded anew and counts
-// them. Errors: storage.ErrCorrupt (no copy is left of what is missing; all else is there), storage.ErrUnavailable, or those of manifests.Service.WriteTopic.
+// shown checks that the bucket has all of the topic's objects below until, and then writes the manifests. If some are missing, it schedules their re-upload and returns their count. Errors: storage.ErrCorrupt (a missing object has no replica), storage.ErrUnavailable, or those of manifests.Service.WriteTopic.
 func (s *Service) shown(ctx context.Context, t *metadata.Topic, until map[storage.RangeID]storage.End) (replaced int, err error) {
 	missing, err := s.Audit.Absent(ctx, t, until)
 	if err != nil {
@@ -130,35 +126,35 @@ func (s *Service) shown(ctx context.Context, t *metadata.Topic, until map[storag
 	if err != nil || len(lost) == 0 {
 		return 0, err
 	}
-	return 0, fmt.Errorf("flush topic %s: %d objects are missing in the bucket, and no copy of them is left on a broker; all else is there; the first is %s in %s: %w",
+	return 0, fmt.Errorf("flush topic %s: %d objects are missing from the bucket and have no local replica; the rest is flushed; the first is %s in %s: %w",
 		t.Name, len(lost), s.Buckets.Key(lost[0]), lost[0].Object.Bucket, storage.ErrCorrupt)
 }
 
-// waitsFor says what is left, who uploads next, and what this broker knows to be wrong with the bucket.
+// waitsFor describes the remaining work, the next uploader, and any known bucket error.
 func (s *Service) waitsFor(t *metadata.Topic, left Left) string {
 	if left.Missing > 0 {
-		return fmt.Sprintf("%d objects are missing in the bucket and to be uploaded anew", left.Missing)
+		return fmt.Sprintf("%d objects are missing from the bucket and must be re-uploaded", left.Missing)
 	}
 	if left.Open == 0 && left.Segments == 0 {
-		return "all is on record as uploaded, and the bucket has not shown it yet"
+		return "all segments are uploaded, but not yet verified in the bucket"
 	}
-	out := fmt.Sprintf("%d open and %d closed segments with %d bytes are not in the bucket yet", left.Open, left.Segments, left.Bytes)
+	out := fmt.Sprintf("%d open and %d sealed segments with %d bytes are not in the bucket yet", left.Open, left.Segments, left.Bytes)
 	if left.Segments == 0 {
 		return out
 	}
 	if left.Next == 0 {
-		return out + "; no broker that holds the next one is there"
+		return out + "; no live broker has a replica of the next one"
 	}
-	out += fmt.Sprintf("; broker %s is to upload the next one", left.Next)
+	out += fmt.Sprintf("; broker %s uploads the next one", left.Next)
 	for _, b := range s.Buckets.Status() {
 		if why := cmp.Or(b.Fault, b.Failing); b.URL == s.Topics.Policy(t).Bucket && why != "" {
-			out += "; the bucket is at fault: " + why
+			out += "; bucket error: " + why
 		}
 	}
 	return out
 }
 
-// acknowledged is a cursor behind everything that was acknowledged until now.
+// acknowledged returns a cursor after all records acknowledged so far.
 func (s *Service) acknowledged(ctx context.Context, t *metadata.Topic) (string, error) {
 	all := frontier.Frontier{Topic: t.UID}
 	for _, r := range t.Owners() {
@@ -174,7 +170,7 @@ func (s *Service) acknowledged(ctx context.Context, t *metadata.Topic) (string, 
 	return all.Token()
 }
 
-// ends is where each range of a topic ends for a cursor.
+// ends converts a cursor to an end offset for each range of the topic.
 func ends(t *metadata.Topic, cursor string) (map[storage.RangeID]storage.End, error) {
 	f, err := frontier.Parse(cursor, t.UID)
 	if err != nil {
@@ -192,7 +188,7 @@ func ends(t *metadata.Topic, cursor string) (map[storage.RangeID]storage.End, er
 	return out, nil
 }
 
-// left counts what is below the ends and not in the bucket, and asks for open segments among it to be closed.
+// left counts the segments below until that are not uploaded, and requests a seal for the open ones.
 func (s *Service) left(t *metadata.Topic, until map[storage.RangeID]storage.End) Left {
 	out := Left{Topic: t.Name}
 	for _, r := range t.Ranges() {

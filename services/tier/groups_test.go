@@ -40,8 +40,7 @@ func (w *world) groups(t *metadata.Topic) (objects int, newest *manifest.Groups)
 	return len(seen), newest
 }
 
-// TestBucketFollowsGroups: it knows where they stand, a moment later and with few puts, whoever leads; it forgets those that are deleted, and all with their topic. A group that
-// does not move costs nothing.
+// Backups follow commits and deletions with few PUTs, across leader changes. An idle group causes no requests.
 func TestBucketFollowsGroups(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		topic, quiet := w.topic("orders", 1), w.topic("quiet", 1)
@@ -81,7 +80,7 @@ func TestBucketFollowsGroups(t *testing.T) {
 	})
 }
 
-// TestGroupsComeBack: a restore puts them where they stood, also into a copy of their topic, and says how many. Damaged places keep no topic away.
+// Positions are also restored under a new topic name. A corrupt backup does not block the topic.
 func TestGroupsComeBack(t *testing.T) {
 	inv.Covers(t, "INV-G10")
 	bubble(t, func(t *testing.T, w *world) {

@@ -10,8 +10,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// TestHungMount: while calls to a folder do not end, as on a mount whose server is away, few are made, its bucket is named as the cause, another bucket is written to, expired
-// copies go, and the broker stops. When the server is back, all goes on.
+// A hung mount gets few calls and is reported. Other buckets, retention and shutdown are unaffected, and work resumes when it recovers.
 func TestHungMount(t *testing.T) {
 	for _, hung := range []string{"open", "list", "all"} {
 		t.Run(hung, func(t *testing.T) {
@@ -54,7 +53,7 @@ func TestHungMount(t *testing.T) {
 					if n := looks.Load(); n != 1 {
 						t.Errorf("%d looks hang", n)
 					}
-					if st := a.service.Status().Buckets; len(st) != 2 || !strings.Contains(st[1].Fault, "does not answer") || st[0].Fault != "" {
+					if st := a.service.Status().Buckets; len(st) != 2 || !strings.Contains(st[1].Fault, "not responding") || st[0].Fault != "" {
 						t.Errorf("%+v", st)
 					}
 				}

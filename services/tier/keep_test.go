@@ -15,8 +15,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// TestSilentBucketHoldsUpNoOther: while a bucket swallows requests, retention goes on for all topics, and topics of another bucket are uploaded, let go, told of there, and
-// removed when they expire, as if nothing were.
+// Retention continues for all topics, and topics in other buckets are unaffected.
 func TestSilentBucketHoldsUpNoOther(t *testing.T) {
 	inv.Covers(t, "INV-T9")
 	bubble(t, func(t *testing.T, w *world) {
@@ -98,8 +97,7 @@ func TestManifestsAreFew(t *testing.T) {
 	})
 }
 
-// TestCondemnedSegmentsRefuseNoWrites: a topic with as many segments as one can have takes writes again as soon as its retention has condemned some, whatever the grace, and
-// though its bucket does not answer.
+// A topic at the segment limit accepts writes as soon as some expire, regardless of the grace period or a bucket outage.
 func TestCondemnedSegmentsRefuseNoWrites(t *testing.T) {
 	inv.Covers(t, "INV-T17")
 	bubble(t, func(t *testing.T, w *world) {
@@ -130,7 +128,7 @@ func TestCondemnedSegmentsRefuseNoWrites(t *testing.T) {
 	})
 }
 
-// TestExpiredIsToldFirst: the object of an expired segment goes once a manifest beside it says that the segment has expired, and not before: a restore would miss it.
+// Otherwise a restore would report the expired object as missing.
 func TestExpiredIsToldFirst(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {

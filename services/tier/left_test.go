@@ -33,8 +33,7 @@ func (w *world) leave(url string) *memstore.Store {
 	return other
 }
 
-// TestLeftBucketKnowsTheNewestState: a bucket that a topic has left tells what became of the topic, also when nothing but a manifest is left there, and when the topic is
-// deleted. A bucket that does not answer keeps no other from it.
+// This includes the topic's deletion, and buckets that hold only a manifest. An unreachable bucket does not block others.
 func TestLeftBucketKnowsTheNewestState(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
@@ -83,7 +82,7 @@ func TestLeftBucketKnowsTheNewestState(t *testing.T) {
 	})
 }
 
-// TestDeletedTopicIsToldLater: a bucket that does not answer keeps a topic from being removed for some minutes only, and is told of it once it answers again.
+// An unreachable bucket delays a topic's removal only for a limited time.
 func TestDeletedTopicIsToldLater(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {

@@ -9,7 +9,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestLiveTopicKeepsItsManifest: whatever becomes of a topic's segments, of the first one, too, its manifest stays until the topic is deleted.
+// The manifest stays even after the topic's first segment is deleted.
 func TestLiveTopicKeepsItsManifest(t *testing.T) {
 	inv.Covers(t, "INV-T15")
 	first := func(w *world, topic *metadata.Topic) *metadata.Range { return w.record(topic.UID).Ranges()[0] }

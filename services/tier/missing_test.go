@@ -23,8 +23,7 @@ func (w *world) empty() {
 	}
 }
 
-// TestFlushSeesTheObjects: a flush succeeds once the store shows everything, from whichever broker it is asked: what is missing goes up again from a copy, with all that
-// explains it. What has no copy is an error, and keeps nothing else from the bucket.
+// Flush re-uploads missing objects and manifests, on any broker. An object without a replica is an error but does not block the rest.
 func TestFlushSeesTheObjects(t *testing.T) {
 	inv.Covers(t, "INV-T1")
 	bubble(t, func(t *testing.T, w *world) {
@@ -75,7 +74,7 @@ func TestFlushSeesTheObjects(t *testing.T) {
 	})
 }
 
-// TestMissingObjectsAreFoundByRestartedBrokers: objects are asked for although no broker runs as long as there is between two scrubs.
+// Scrubs run even if brokers restart more often than the scrub interval.
 func TestMissingObjectsAreFoundByRestartedBrokers(t *testing.T) {
 	inv.Covers(t, "INV-T1")
 	bubble(t, func(t *testing.T, w *world) {
@@ -97,7 +96,6 @@ func TestMissingObjectsAreFoundByRestartedBrokers(t *testing.T) {
 	})
 }
 
-// TestMissingObjectIsMadeAnewBeforeItsCopiesGo: who is to let go of a copy and finds no object has it uploaded again, and lets go then.
 func TestMissingObjectIsMadeAnewBeforeItsCopiesGo(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T2")
 	bubble(t, func(_ *testing.T, w *world) {
@@ -115,7 +113,6 @@ func TestMissingObjectIsMadeAnewBeforeItsCopiesGo(t *testing.T) {
 	})
 }
 
-// TestMountedOver: a folder that another one is mounted over is opened anew: what is sealed from then on goes where all others see it.
 func TestMountedOver(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)

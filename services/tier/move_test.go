@@ -48,8 +48,7 @@ func copyObject(t *testing.T, from, to *memstore.Store, key string) {
 	}
 }
 
-// TestMovedBucketIsReadAndWritten: a bucket whose place is gone serves its records from the new one, once all of them were seen there, and takes new ones there under its old URL,
-// which the policies still name.
+// After a verified move, reads and uploads use the new location, even though policies have the old URL.
 func TestMovedBucketIsReadAndWritten(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	bubble(t, func(t *testing.T, w *world) {
@@ -106,7 +105,6 @@ func TestMovedBucketIsReadAndWritten(t *testing.T) {
 	})
 }
 
-// TestMoveOntoAnother: where another copy of the cluster has written, a bucket does not move to.
 func TestMoveOntoAnother(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	bubble(t, func(t *testing.T, w *world) {

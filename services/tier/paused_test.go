@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// TestNothingGoesWhilePaused: while tiering is paused no local copy goes, neither by an eviction that is on record nor for a full disk, which is told; nor does anything in the bucket.
+// This covers recorded evictions, disk pressure (which is logged) and deletions in the bucket.
 func TestNothingGoesWhilePaused(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	bubble(t, func(t *testing.T, w *world) {
@@ -61,7 +61,7 @@ func TestNothingGoesWhilePaused(t *testing.T) {
 	})
 }
 
-// TestNothingIsAdoptedWhilePaused: while tiering is paused no restored topic is copied, and none is said to be: whoever hears so deletes the source.
+// Adopt must not report success either, or the operator might delete the source.
 func TestNothingIsAdoptedWhilePaused(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)

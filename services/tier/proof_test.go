@@ -19,8 +19,7 @@ func (w *world) keyOf(seg *metadata.Segment) string {
 	return tiering.Name{Segment: seg.ID, Base: seg.Base, Attempt: seg.Object.Attempt}.Key(cluster)
 }
 
-// TestRottenObjectKeepsItsCopy: where the store keeps no checksum, an object is read whole before the copies go, wherever in it a bit has flipped, and made anew if it has
-// rotted. Where the store keeps one, the footer alone is read.
+// Without store checksums, the whole object is verified before eviction and re-uploaded if corrupt. With them, only the footer is read.
 func TestRottenObjectKeepsItsCopy(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	for _, sums := range []bool{false, true} {
@@ -57,7 +56,7 @@ func TestRottenObjectKeepsItsCopy(t *testing.T) {
 	}
 }
 
-// TestRotIsFoundWhileThereIsACopy: objects in a store without checksums are read again and again; a damaged one is made anew, and told where there is no copy any more.
+// Without a replica, the corruption is only reported.
 func TestRotIsFoundWhileThereIsACopy(t *testing.T) {
 	inv.Covers(t, "INV-T9")
 	bubble(t, func(t *testing.T, w *world) {
@@ -86,8 +85,7 @@ func TestRotIsFoundWhileThereIsACopy(t *testing.T) {
 	})
 }
 
-// TestArchivedObjectKeepsItsCopies: a store that describes an object and gives none of its bytes, as an archive does, is no reason to let go of a copy, and the status says what
-// such objects need. Once they can be read the copies go.
+// HEAD succeeds for an archived object but GET fails. The status explains this, and eviction resumes once it is readable.
 func TestArchivedObjectKeepsItsCopies(t *testing.T) {
 	inv.Covers(t, "INV-T16")
 	bubble(t, func(t *testing.T, w *world) {
@@ -118,8 +116,7 @@ func TestArchivedObjectKeepsItsCopies(t *testing.T) {
 	})
 }
 
-// TestRefusedTopicHoldsUpNoOther: what the store does not take as the policy of its topic wants it, such as a storage class that it does not have, keeps no other topic of that
-// bucket from it.
+// The store rejects one topic's storage class.
 func TestRefusedTopicHoldsUpNoOther(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		refused, other := w.topic("refused", 1), w.topic("other", 1)

@@ -46,8 +46,7 @@ func writes(s *memstore.Store) int {
 	return s.Calls(memstore.Put) + s.Calls(memstore.Delete) + s.Calls(memstore.Start)
 }
 
-// TestRestoreFromTheBucketAlone: an empty cluster brings back what another one has uploaded, reading only; a second time under another name it is a topic of
-// its own, which needs the source no more.
+// An empty cluster restores without writing to the source. A restore under another name is independent of the source.
 func TestRestoreFromTheBucketAlone(t *testing.T) {
 	inv.Covers(t, "INV-T8", "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
@@ -156,8 +155,7 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 	})
 }
 
-// TestRestoreOfADamagedBucket: rot in a bucket costs what has rotted, and is told: a damaged manifest gives way to the one before, a damaged object keeps no other from
-// being copied.
+// A corrupt manifest falls back to the previous one, and a corrupt object does not block the others. Both are reported.
 func TestRestoreOfADamagedBucket(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
@@ -201,7 +199,7 @@ func TestRestoreOfADamagedBucket(t *testing.T) {
 	})
 }
 
-// TestRottedFootersComeBack: what a restore finds by itself and what a manifest names comes back and can be copied, though only the batches of the objects are whole.
+// This covers objects found by listing as well as those in a manifest.
 func TestRottedFootersComeBack(t *testing.T) {
 	inv.Covers(t, "INV-R3")
 	bubble(t, func(t *testing.T, w *world) {
@@ -241,7 +239,7 @@ func TestRottedFootersComeBack(t *testing.T) {
 	})
 }
 
-// TestRestoredLate: what is restored when its retention is long over has all of it once more, also when it is restored again from where the first restore has copied it.
+// Long-expired data gets a full retention period, also on a second restore.
 func TestRestoredLate(t *testing.T) {
 	inv.Covers(t, "INV-T5")
 	bubble(t, func(t *testing.T, w *world) {
@@ -267,7 +265,7 @@ func TestRestoredLate(t *testing.T) {
 			n.startAll()
 			s := n.brokers[brokerA].service
 			plans, err := s.Restore.Plans(t.Context(), "mem:/old", source, restore.Wanted{})
-			if err != nil || len(plans) != 1 || plans[0].Kept != "for 1h0m0s from the restore on" {
+			if err != nil || len(plans) != 1 || plans[0].Kept != "for 1h0m0s after the restore" {
 				t.Fatalf("%+v, %v", plans, err)
 			}
 			if _, err := s.Restore.Topic(t.Context(), "mem:/old", source, topic.UID, restore.Wanted{}); !errors.Is(err, storage.ErrUnavailable) {
@@ -302,7 +300,7 @@ func TestRestoredLate(t *testing.T) {
 	})
 }
 
-// TestRestoreWithoutAnotherBucket: a topic that was in a bucket which does not answer keeps no other from coming back. It waits, or comes back with what there is.
+// A topic with objects in an unreachable bucket waits or is partly restored, without blocking other topics.
 func TestRestoreWithoutAnotherBucket(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {

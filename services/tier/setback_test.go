@@ -14,8 +14,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// TestRestoreFromTheOwnPlace: a cluster that was set back to before a topic brings that back from its own place in its own bucket. Whatever the store does then, no sweep takes
-// what the topic reads, the bucket stays the cluster's, and once all was copied the old objects are nobody's.
+// The sweep never deletes objects that the restored topic reads, and the cluster keeps its claim. After adoption the old objects are unreferenced.
 func TestRestoreFromTheOwnPlace(t *testing.T) {
 	inv.Covers(t, "INV-T3", "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
@@ -81,7 +80,7 @@ func TestRestoreFromTheOwnPlace(t *testing.T) {
 	})
 }
 
-// TestBorrowedObjectsStay: what a topic reads of another topic of its cluster stays until it was copied, though the other one's retention has condemned it.
+// Objects that a restored topic reads are kept until copied, even if they expire in the original topic.
 func TestBorrowedObjectsStay(t *testing.T) {
 	inv.Covers(t, "INV-T3")
 	bubble(t, func(t *testing.T, w *world) {

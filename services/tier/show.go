@@ -8,26 +8,25 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Status is where the tiers of all topics stand, as far as this broker knows.
+// Status is this broker's view of tiered storage for all topics.
 type Status struct {
-	// Waiting counts closed segments that are to go to a bucket and have no object, and their bytes.
+	// Waiting and Bytes count the sealed segments that await upload.
 	Waiting int
 	Bytes   uint64
-	// Oldest is the age of the oldest acknowledged byte that is in no bucket and should be: at most that long would a loss of all disks reach back. An open
-	// segment counts if this broker has a copy with records. 0: nothing waits.
+	// Oldest is the age of the oldest acknowledged data that awaits upload, which bounds the data loss if all disks fail (the RPO). It includes non-empty open segments on this broker. It is 0 if there is no backlog.
 	Oldest time.Duration
-	// Tiered counts segments with an object and the bytes of those.
+	// Tiered and TieredBytes count the uploaded segments.
 	Tiered      int
 	TieredBytes uint64
-	// Missing counts the objects that this broker has not found as recorded since its start, or has found damaged.
+	// Missing counts the objects that this broker found missing or corrupt since it started.
 	Missing int
-	// Clock says why nothing is expired or deleted, or nothing.
+	// Clock describes a clock problem that suspends retention, or is empty.
 	Clock string
 	// Buckets are those that this broker has open, or cannot open.
 	Buckets []buckets.Status
 }
 
-// Status looks through the record of all topics.
+// Status computes the status from the cached metadata.
 func (s *Service) Status() Status {
 	out := Status{Clock: s.Topics.Clock()}
 	now, oldest, bad := s.Topics.Time(), storage.Time(0), s.Audit.Bad()
@@ -67,15 +66,15 @@ func (s *Service) Status() Status {
 	return out
 }
 
-// Place is where a segment's object is, and why the segment is not elsewhere.
+// Place describes a segment's tiering state.
 type Place struct {
-	// Why it is still where it is, in words; empty where nothing is to happen.
+	// Why explains what the segment is waiting for, or is empty.
 	Why string
-	// Key is the name of its object in its bucket; empty: it has none.
+	// Key is the object key, or empty if there is no object.
 	Key string
 }
 
-// Places tells of every segment of a topic where it is.
+// Places returns the tiering state of each segment of a topic.
 func (s *Service) Places(t *metadata.Topic) map[storage.SegmentID]Place {
 	why, out := s.Topics.Plan(t, false).Why, make(map[storage.SegmentID]Place, t.Segments())
 	for _, r := range t.Ranges() {
@@ -88,15 +87,15 @@ func (s *Service) Places(t *metadata.Topic) map[storage.SegmentID]Place {
 				p.Key = s.Buckets.Key(seg)
 			}
 			if seg.DeleteTime() != 0 && seg.State == metadata.SegmentSealed {
-				p.Why = "deleted by retention: its copies go now"
+				p.Why = "deleted by retention: its replicas are being removed"
 				if seg.Object != nil {
-					p.Why = "deleted by retention: its object goes after the grace"
+					p.Why = "deleted by retention: its object is removed after the grace period"
 				}
 			}
 			out[seg.ID] = p
 		}
 		if r.Open != nil {
-			out[r.Open.ID] = Place{Why: "it is open: it goes once it is closed by size, age or a flush"}
+			out[r.Open.ID] = Place{Why: "open: waiting to be sealed by size, age or a flush"}
 		}
 	}
 	return out

@@ -12,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 )
 
-// TestSourcesAreClosed: what a restore has only looked at is closed after it, and what the cluster needs stays open.
+// Source buckets are closed after a restore unless the cluster still needs them.
 func TestSourcesAreClosed(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	bubble(t, func(t *testing.T, w *world) {

@@ -1,23 +1,21 @@
-// Package tier is what runs on a broker for its buckets. Service makes the jobs, connects them and runs their loops. It answers operators, too: where segments are, what waits, flushes, and
-// buckets that were moved or are taken back.
+// Package tier runs tiered storage on a broker. Service wires up and runs the background jobs, and handles operator requests: status, flush, bucket moves and reclaims.
 //
-// # The jobs
+// # Jobs
 //
-//   - upload brings sealed segments into buckets;
-//   - manifests tells the buckets what the topics are, before anything of them is there;
-//   - retention evicts local copies and moves the starts of ranges;
-//   - sweep removes what recorded facts condemn, and nothing else;
-//   - audit finds objects that are missing or damaged, and has them made anew;
-//   - restore brings topics back from a bucket.
+//   - upload copies sealed segments to buckets.
+//   - manifests backs up topic metadata before any of the topic's data is uploaded.
+//   - retention evicts local replicas and advances range start offsets.
+//   - sweep garbage-collects data that the metadata marks for deletion.
+//   - audit finds and repairs missing or corrupt objects.
+//   - restore recovers topics from a bucket.
 //
-// They share the open buckets (buckets), the claims on them (claim) and what is known of the topics (topics). What is to be done is planned by tiering.Make from the record alone, so a crash at any
-// point needs nothing but another look.
+// The jobs share the packages buckets, claim and topics. tiering.Make plans their work from the metadata alone, so a crash needs no recovery beyond planning again.
 //
 // # Outages
 //
-// A bucket that does not answer delays uploads, deletions, manifests and cold reads. It is never a reason to refuse writes or to call the broker ill.
+// An unreachable bucket delays uploads, deletions, manifests and cold reads. It never causes writes to be rejected or the broker to be reported unhealthy.
 //
-// Run owns all goroutines but those of cold reads, which belong to their callers. No mutex is held over I/O.
+// Run owns all goroutines except those of cold reads. No mutex is held during I/O.
 package tier
 
 import (
@@ -48,17 +46,17 @@ import (
 type Config struct {
 	Self    storage.BrokerID
 	Cluster storage.ClusterID
-	// Bucket is the URL of the bucket of all topics whose policy names none. Empty: those are not tiered.
+	// Bucket is the URL of the default bucket. If empty, only topics whose policy names a bucket are tiered.
 	Bucket string
-	// PassingAddress: this broker's RPC address is another one after a restart, so that nobody is to look for it there.
+	// PassingAddress is set if the broker's RPC address changes on restart and must not be published.
 	PassingAddress bool
-	// ProducerExpiry is how long the newest sealed segment of a range keeps its local copies: its producers' sequences are read from it. Default 1 h.
+	// ProducerExpiry is how long a range's latest sealed segment stays local, because producer sequences are recovered from it. Default 1 h.
 	ProducerExpiry time.Duration
-	// Grace is how long objects stay in the bucket after a fact has condemned them. Default 24 h.
+	// Grace is how long objects are kept after they are marked for deletion. Default 24 h.
 	Grace time.Duration
-	// SweepEvery is how often the whole bucket is looked through for what facts condemn. Default 1 h.
+	// SweepEvery is the garbage collection interval. Default 1 h.
 	SweepEvery time.Duration
-	// ScrubEvery is how often every object is asked for. Default 1 day. Where the store keeps no checksums, each is read whole every seventh time.
+	// ScrubEvery is the interval between checks of each object. Default 1 day. If the store has no checksums, objects are read in full every seventh interval.
 	ScrubEvery time.Duration
 }
 
@@ -70,7 +68,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// ControlPlane is the metadata of the cluster. Each job says which part of it it needs.
+// ControlPlane combines the metadata interfaces of all jobs.
 type ControlPlane interface {
 	topics.ControlPlane
 	buckets.ControlPlane
@@ -78,11 +76,11 @@ type ControlPlane interface {
 	retention.ControlPlane
 	restore.ControlPlane
 	manifests.ControlPlane
-	// MoveBucket records that a bucket lies elsewhere now.
+	// MoveBucket records a bucket's new location.
 	MoveBucket(context.Context, root.MoveBucket) error
 }
 
-// Disk is this broker's disk, with its copies of segments.
+// Disk gives access to this broker's segment replicas.
 type Disk interface {
 	upload.Disk
 	sweep.Disk
@@ -93,41 +91,41 @@ type Disk interface {
 type Deps struct {
 	ControlPlane ControlPlane
 	Disk         Disk
-	// Policy is a topic's policy now; ProducerExpiry is filled in here.
+	// Policy returns a topic's current policy. The service sets ProducerExpiry.
 	Policy func(*metadata.Topic) tiering.Policy
-	// Clock says why this broker's clock is not to be trusted, or nothing.
+	// Clock returns the reason to distrust this broker's clock, or "".
 	Clock func() string
-	// Gone reports whether a broker is not there now.
+	// Gone reports whether a broker is down.
 	Gone func(storage.BrokerID) bool
 	// SeeObject asks another broker: see audit.Service.SeeObject.
 	SeeObject func(ctx context.Context, b storage.BrokerID, id storage.SegmentID, attempt uint32, replace bool) (bool, error)
-	// Close asks for an open segment to be closed. It does not block, and asking again costs nothing.
+	// Close requests that an open segment be sealed. It is idempotent and does not block.
 	Close func(storage.SegmentID)
-	// Committed is what is committed of an open segment.
+	// Committed returns an open segment's committed end.
 	Committed func(context.Context, *metadata.Segment) (storage.End, error)
-	// Open opens the bucket of a URL; objectstore.ErrNoBucket, if there is none and create does not allow to make one. Nil: bucketurl's.
+	// Open opens a bucket, returning objectstore.ErrNoBucket if it is missing and create is false. The default uses package bucketurl.
 	Open func(ctx context.Context, url string, create bool) (buckets.Opened, error)
-	// Examine tries out a bucket and says in one line what it does not do as it should, or nothing. Nil: nobody looks.
+	// Examine, if not nil, checks a bucket and returns a one-line description of any problem.
 	Examine func(ctx context.Context, b objectstore.Bucket) string
-	// Observe, if not nil, is told of every request to a bucket.
+	// Observe, if not nil, is called for every bucket request.
 	Observe func(op string, err error, took time.Duration)
 	Logger  *slog.Logger
 }
 
-// Service is one broker's part in the tiers: its jobs.
+// Service holds one broker's tiered storage jobs.
 type Service struct {
 	cfg  Config
 	deps Deps
 	log  *slog.Logger
 
-	Topics    *topics.View       // what all jobs know
-	Buckets   *buckets.Buckets   // which are open, and reads from them
-	Manifests *manifests.Service // tell buckets what topics are
-	Upload    *upload.Service    // brings sealed segments into buckets
+	Topics    *topics.View       // shared view of the metadata
+	Buckets   *buckets.Buckets   // open buckets and cold reads
+	Manifests *manifests.Service // backs up metadata
+	Upload    *upload.Service    // uploads sealed segments
 	Audit     *audit.Service     // finds objects that are missing or damaged
-	Retention *retention.Service // evicts copies, and moves the starts of ranges
-	Sweep     *sweep.Service     // removes what facts condemn
-	Restore   *restore.Service   // brings back what a bucket has
+	Retention *retention.Service // evicts replicas and expires records
+	Sweep     *sweep.Service     // collects garbage
+	Restore   *restore.Service   // restores topics from a bucket
 }
 
 // New returns the service. It does no I/O; buckets are opened when they are needed.
@@ -156,10 +154,10 @@ func New(cfg Config, deps Deps) *Service {
 	return s
 }
 
-// stopMost is how long a stop waits for calls that do not end, as to a folder on a mount whose server is away.
+// stopMost limits the wait for calls that cannot be canceled, such as on a hung network mount.
 const stopMost = 5 * time.Second
 
-// Run runs the jobs until ctx ends, then closes the buckets. It leaves behind what does not end then.
+// Run runs the jobs until ctx is done, then closes the buckets. It abandons hung calls after shutdownTimeout.
 func (s *Service) Run(ctx context.Context) {
 	var jobs sync.WaitGroup
 	for _, run := range []func(context.Context){s.Buckets.Run, s.Manifests.Run, s.Upload.Run, s.Audit.Run, s.Retention.Run, s.Sweep.Run} {
@@ -175,9 +173,9 @@ func (s *Service) Run(ctx context.Context) {
 	select {
 	case <-ended:
 	case <-time.After(stopMost):
-		s.log.WarnContext(ctx, "a bucket does not answer: the stop does not wait for it")
+		s.log.WarnContext(ctx, "a bucket is not responding; shutting down without waiting for it")
 	}
 }
 
-// Paused reports whether uploads, evictions and retention are stopped by an operator. Reads go on.
+// Paused reports whether an operator has paused uploads, eviction and retention. Reads are unaffected.
 func (s *Service) Paused() bool { return s.Topics.Paused() }

@@ -36,8 +36,7 @@ func bubble(t *testing.T, f func(t *testing.T, w *world)) {
 	})
 }
 
-// TestEverySegmentReachesTheBucketOnce: whatever the store does, whichever broker dies at whatever it does, and though answers of the metadata are lost:
-// in the end every segment has one object, whole, and what attempts have left behind is gone.
+// Despite store faults, crashes and lost metadata responses, every segment ends with exactly one complete object.
 func TestEverySegmentReachesTheBucketOnce(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T3", "INV-T4", "INV-T6", "INV-T7", "INV-T9")
 	faults := []memstore.FaultKind{memstore.Throttle503, memstore.Internal500, memstore.HangBefore, memstore.HangAfterHeaders, memstore.LostReply, memstore.WrongBody,
@@ -78,7 +77,7 @@ func TestEverySegmentReachesTheBucketOnce(t *testing.T) {
 	}
 }
 
-// TestNothingIsRecordedWhilePaused: an upload that was under way when tiering was paused counts for nothing, because its bucket may have moved since; it is made anew afterwards.
+// An upload in flight during a pause is discarded and repeated, because its bucket may have moved.
 func TestNothingIsRecordedWhilePaused(t *testing.T) {
 	inv.Covers(t, "INV-T1")
 	bubble(t, func(t *testing.T, w *world) {
@@ -100,7 +99,7 @@ func TestNothingIsRecordedWhilePaused(t *testing.T) {
 	})
 }
 
-// TestUploadsFollowEachOther: the next upload of a topic begins when one has ended, not at the next look.
+// The next upload starts immediately, without waiting for the poll interval.
 func TestUploadsFollowEachOther(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -115,7 +114,7 @@ func TestUploadsFollowEachOther(t *testing.T) {
 	})
 }
 
-// TestCopiesGoOnlyBehindTheirObject: local retention takes copies off only once the segment's own object is recorded, and the newest stays for producers.
+// The latest segment also stays local for producer deduplication.
 func TestCopiesGoOnlyBehindTheirObject(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	bubble(t, func(t *testing.T, w *world) {
@@ -143,7 +142,7 @@ func TestCopiesGoOnlyBehindTheirObject(t *testing.T) {
 	})
 }
 
-// TestRetentionRemovesWhatItCondemns: start, copies, object and record go in this order; with a clock that cannot be trusted none of it happens.
+// The order is start offset, replicas, object, metadata. Nothing is deleted while the clock is untrusted.
 func TestRetentionRemovesWhatItCondemns(t *testing.T) {
 	inv.Covers(t, "INV-T5", "INV-T12", "INV-R8")
 	bubble(t, func(t *testing.T, w *world) {
@@ -179,8 +178,7 @@ func TestRetentionRemovesWhatItCondemns(t *testing.T) {
 	})
 }
 
-// TestWrongTimesAreMadeGood: what was sealed by a clock that was a year ahead goes to the bucket at once and is kept as long as anything else; what was sealed by one that
-// was a year behind is not deleted when the clock is right again.
+// Segments sealed with a clock a year ahead or behind are uploaded and retained normally.
 func TestWrongTimesAreMadeGood(t *testing.T) {
 	inv.Covers(t, "INV-T12", "INV-T9")
 	const year = 365 * 24 * time.Hour
@@ -245,7 +243,7 @@ func TestFlush(t *testing.T) {
 		defer cancel()
 		var told Left
 		err := w.brokers[brokerB].service.Flush(ctx, "orders", func(l Left) { told = l })
-		if !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), "1 closed segments") || told.Segments != 1 {
+		if !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), "1 sealed segments") || told.Segments != 1 {
 			t.Errorf("%v, told %+v", err, told)
 		}
 		early, ok := errors.AsType[*UnfinishedError](err)
@@ -271,7 +269,7 @@ func TestFlush(t *testing.T) {
 	})
 }
 
-// TestBadObjectIsMadeAnew: who meets damage in an object gives it up only with a copy that verifies, which then goes up under another name.
+// The object is replaced, under a new key, only if a valid replica exists.
 func TestBadObjectIsMadeAnew(t *testing.T) {
 	inv.Covers(t, "INV-T10")
 	bubble(t, func(t *testing.T, w *world) {
@@ -302,7 +300,7 @@ func TestBadObjectIsMadeAnew(t *testing.T) {
 	})
 }
 
-// TestMissingObjectIsMadeAnew: an object that the store has lost is uploaded again from a copy; without one it is told and stays on record.
+// Without a replica, the loss is reported and the metadata is kept.
 func TestMissingObjectIsMadeAnew(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T9")
 	bubble(t, func(t *testing.T, w *world) {
@@ -329,8 +327,7 @@ func TestMissingObjectIsMadeAnew(t *testing.T) {
 	})
 }
 
-// TestRottedFooterIsMadeAnew: an object of which only batches are whole is read by who has no copy, and replaced without one, whether a reader or a scrub meets it first; a
-// rotted batch in it keeps it from being replaced, and costs that batch only.
+// The object stays readable and is rewritten without a replica. A corrupt batch prevents the rewrite but affects only that batch.
 func TestRottedFooterIsMadeAnew(t *testing.T) {
 	inv.Covers(t, "INV-R3", "INV-T3")
 	for _, reads := range []bool{true, false} {
@@ -378,7 +375,7 @@ func TestRottedFooterIsMadeAnew(t *testing.T) {
 	}
 }
 
-// TestDiskGetsRoom: copies go oldest first while the disk is short, and none without an object.
+// Segments without an object are never evicted.
 func TestDiskGetsRoom(t *testing.T) {
 	inv.Covers(t, "INV-R7", "INV-T2")
 	bubble(t, func(t *testing.T, w *world) {
@@ -399,7 +396,7 @@ func TestDiskGetsRoom(t *testing.T) {
 	})
 }
 
-// TestDeadBucketKeepsNoDiskFull: copies whose objects lie in a bucket that does not answer keep no others on a disk that needs room, and the bucket is asked once.
+// The unreachable bucket is contacted only once.
 func TestDeadBucketKeepsNoDiskFull(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -427,7 +424,6 @@ func TestDeadBucketKeepsNoDiskFull(t *testing.T) {
 	})
 }
 
-// TestSweepTellsWhatNobodyKnows: an object of which no record speaks, and a name that is none, are listed for a person and stay.
 func TestSweepTellsWhatNobodyKnows(t *testing.T) {
 	inv.Covers(t, "INV-R8", "INV-T3")
 	bubble(t, func(t *testing.T, w *world) {
@@ -465,7 +461,6 @@ func TestSweepTellsWhatNobodyKnows(t *testing.T) {
 	})
 }
 
-// TestPreviewSeesBehindTheUploads: what a policy would have evicted once its uploads are done, and nothing where there is no bucket.
 func TestPreviewSeesBehindTheUploads(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -491,7 +486,7 @@ func TestPreviewSeesBehindTheUploads(t *testing.T) {
 	})
 }
 
-// TestPolicyChangeIsSeenAtOnce: topics that did not change themselves are looked at anew, and not only with the next look at all.
+// Unchanged topics are replanned without waiting for the next full scan.
 func TestPolicyChangeIsSeenAtOnce(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		w.policy.Tiering = false
@@ -509,7 +504,7 @@ func TestPolicyChangeIsSeenAtOnce(t *testing.T) {
 	})
 }
 
-// TestPauseAndResume: while tiering is paused nothing goes up, and what waited goes at once when it is resumed.
+// Uploads stop while paused and start immediately on resume.
 func TestPauseAndResume(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -533,7 +528,7 @@ func TestPauseAndResume(t *testing.T) {
 	})
 }
 
-// TestWhatIsLeftOfALossIsServed: behind a recorded loss the old object serves what lies before it, and what is left goes up anew from a healed copy.
+// The old object serves the records before the loss until the repaired replica is uploaded.
 func TestWhatIsLeftOfALossIsServed(t *testing.T) {
 	inv.Covers(t, "INV-R13", "INV-T9")
 	bubble(t, func(t *testing.T, w *world) {
@@ -580,7 +575,7 @@ func TestWhatIsLeftOfALossIsServed(t *testing.T) {
 	})
 }
 
-// TestCopyGoesOnlyWhereItsObjectIsSeen: a broker that sees another bucket under the same URL keeps its copies, whatever the record says.
+// A broker that sees a different bucket under the same URL keeps its replicas.
 func TestCopyGoesOnlyWhereItsObjectIsSeen(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	bubble(t, func(t *testing.T, w *world) {
@@ -602,7 +597,7 @@ func TestCopyGoesOnlyWhereItsObjectIsSeen(t *testing.T) {
 	})
 }
 
-// TestNoNewBucketInThePlaceOfOneInUse: a folder is made a bucket only as long as nothing is on record there: else its volume is not mounted.
+// A missing directory that should hold objects indicates an unmounted volume.
 func TestNoNewBucketInThePlaceOfOneInUse(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	bubble(t, func(t *testing.T, w *world) {
@@ -625,7 +620,7 @@ func TestNoNewBucketInThePlaceOfOneInUse(t *testing.T) {
 	})
 }
 
-// TestDeletedTopicLeavesNothing: once its objects are gone and the grace is over, the manifest that says so goes, and as the last one.
+// The tombstone manifest is deleted last, after the objects and the grace period.
 func TestDeletedTopicLeavesNothing(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
@@ -663,7 +658,6 @@ func TestDeletedTopicLeavesNothing(t *testing.T) {
 	})
 }
 
-// TestOldestCountsRecords: an open segment without records holds nothing that could be lost.
 func TestOldestCountsRecords(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)

@@ -11,7 +11,6 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// TestDeletedTopicHoldsUpNoOther: a topic that is deleted while its segments wait for the bucket keeps no other from being uploaded.
 func TestDeletedTopicHoldsUpNoOther(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		gone, other := w.topic("gone", 1), w.topic("other", 1)
@@ -33,8 +32,7 @@ func TestDeletedTopicHoldsUpNoOther(t *testing.T) {
 	})
 }
 
-// TestRottenCopiesHoldUpNoOther: copies that do not verify, and of which there is no other, keep nothing else from the bucket, are no fault of it, and are told rarely. Once
-// they are healed they are uploaded.
+// Corrupt replicas are not blamed on the bucket, are logged rarely, and are uploaded once repaired.
 func TestRottenCopiesHoldUpNoOther(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		log, a := w.listen(), w.brokers[brokerA]
@@ -60,7 +58,7 @@ func TestRottenCopiesHoldUpNoOther(t *testing.T) {
 		})
 		w.await("all in the bucket", w.tiered)
 		a.kill()
-		if n := strings.Count(log.String(), "does not verify"); n > 2*12 {
+		if n := strings.Count(log.String(), "replica is corrupt"); n > 2*12 {
 			t.Errorf("%d warnings of two copies in six hours", n)
 		}
 	})

@@ -1,16 +1,10 @@
-// Package batch is the codec of Malachi's batch: 1..n records in one byte string that is built once, by the producer, and never
-// re-encoded on its way to journal, segment, replica, object and reader. The layout is fixed in FORMAT.md.
+// Package batch encodes and decodes record batches. The producer builds a batch once, and it is never re-encoded on its way to the journal, segment, replicas, object storage and consumers. FORMAT.md specifies the layout.
 //
-// A batch is a header of HeaderSize bytes and a payload. The payload's CRC is computed by the builder and only checked after
-// that; the primary fills base offset, append time and covered slice in place (Stamp) and recomputes only the header's CRC. Bytes
-// of zero never verify, so blank or preallocated space is never taken for a batch.
+// A batch is a header of HeaderSize bytes and a payload. Only the builder computes the payload CRC. The primary sets the base offset, append time and slice in place (Stamp) and recomputes the header CRC. All-zero bytes never verify, so preallocated space cannot be mistaken for a batch.
 //
-// Nothing here does I/O or starts a goroutine. Functions may be called from any goroutine; a Builder or Decoder belongs to one at
-// a time. Compressors and scratch buffers are pooled per process; a decoder never takes more memory than the uncompressed length
-// that the header declares, which is at most storage.MaxBatchBytes.
+// The package does no I/O and starts no goroutines. Functions are safe for concurrent use; a Builder or Decoder is not. Compressors and scratch buffers are pooled per process. A decoder allocates at most the declared uncompressed length, which is limited to storage.MaxBatchBytes.
 //
-// Errors wrap the sentinels of package storage: ErrCorrupt (the bytes do not verify), ErrNewerFormat, ErrTooLarge (a limit, which
-// the text names) and ErrInvalid (the bytes verify, so their builder broke a rule; ErrUnknownCodec is a case of it).
+// Errors wrap the sentinels of package storage: ErrCorrupt (verification failed), ErrNewerFormat, ErrTooLarge (the message names the limit) and ErrInvalid (the checksums match but the content violates the format, as with ErrUnknownCodec).
 package batch
 
 import (
@@ -30,15 +24,13 @@ const (
 	minRecordBytes = 4 // flags, value length, header count, time delta
 )
 
-// ErrUnknownCodec: the batch verifies but its payload is compressed in a way that this build does not know. It wraps
-// storage.ErrInvalid.
+// ErrUnknownCodec means that this build does not support the batch's compression codec. It wraps storage.ErrInvalid.
 var ErrUnknownCodec = fmt.Errorf("unknown compression codec: %w", storage.ErrInvalid)
 
 // Kind says what a batch is for.
 type Kind uint8
 
-// Kinds. A control batch has exactly one record, takes one offset, and is shown to no reader. A lost one stands in the place of records that nobody holds any
-// more: it takes their offsets and has none itself, see Lost.
+// Batch kinds. A control batch has one record, occupies one offset, and is hidden from consumers. A lost batch has no records and is a placeholder for the offsets of lost ones; see Lost.
 const (
 	KindData    Kind = 1
 	KindControl Kind = 2
@@ -82,7 +74,7 @@ func (c Codec) String() string {
 	return fmt.Sprintf("codec(%d)", uint8(c))
 }
 
-// ParseCodec reads what String writes for a known codec. The error wraps ErrUnknownCodec.
+// ParseCodec parses a codec name. The error wraps ErrUnknownCodec.
 func ParseCodec(s string) (Codec, error) {
 	for _, c := range []Codec{CodecNone, CodecS2, CodecZstd} {
 		if s == c.String() {
@@ -92,7 +84,7 @@ func ParseCodec(s string) (Codec, error) {
 	return 0, fmt.Errorf("codec %.40q: want none, s2 or zstd: %w", s, ErrUnknownCodec)
 }
 
-// Places of the header's fields.
+// Byte offsets of the header fields.
 const (
 	offMagic        = 0
 	offVersion      = 4
@@ -123,8 +115,7 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 type Header struct {
 	Kind  Kind
 	Codec Codec
-	// Slice is the part of the keyspace that the batch was cut for or appended to; the whole keyspace until Stamp or Split says
-	// else.
+	// Slice is the part of the keyspace that the batch was split for or appended to. It is the whole keyspace until Stamp or Split sets it.
 	Slice storage.Slice
 	// PayloadBytes is the payload's length as stored, PlainBytes its length uncompressed.
 	PayloadBytes uint32
@@ -156,7 +147,7 @@ func (h *Header) Size() int { return HeaderSize + int(h.PayloadBytes) }
 // End is the first offset after the batch.
 func (h *Header) End() storage.End { return storage.EndAfter(h.Base, uint64(h.Records)) }
 
-// FitsIn reports whether every position of the batch lies in s, by the header's word alone.
+// FitsIn reports whether s contains all positions of the batch, according to the header.
 func (h *Header) FitsIn(s storage.Slice) bool { return s.Holds(h.Lowest) && s.Holds(h.Highest) }
 
 // ParseHeader reads and checks the header at the front of b, which may be longer or, after the header, shorter than the batch:
@@ -173,15 +164,14 @@ func ParseHeader(b []byte) (Header, error) {
 	if m := le.Uint32(b[offMagic:]); m != Magic {
 		return Header{}, fmt.Errorf("batch header: magic %#x: %w", m, storage.ErrCorrupt)
 	}
-	// The CRC comes before the version: a flipped bit must be called damage, not a newer format. So every later version of this
-	// magic keeps magic, version and header CRC where they are.
+	// Check the CRC first, so that a bit flip is reported as corruption and not as a newer format. Later versions must keep the magic, version and header CRC at the same offsets.
 	h := Header{HeaderCRC: le.Uint32(b[offHeaderCRC:])}
 	if sum := crc32.Checksum(b[:offHeaderCRC], castagnoli); sum != h.HeaderCRC {
 		return Header{}, fmt.Errorf("batch header: CRC %08x, computed %08x: %w", h.HeaderCRC, sum, storage.ErrCorrupt)
 	}
 	switch v := b[offVersion]; {
 	case v > Version:
-		return Header{}, fmt.Errorf("batch version %d, this build knows %d: %w", v, Version, storage.ErrNewerFormat)
+		return Header{}, fmt.Errorf("batch version %d, this build supports %d: %w", v, Version, storage.ErrNewerFormat)
 	case v == 0:
 		return Header{}, fmt.Errorf("batch version 0: %w", storage.ErrInvalid)
 	}
@@ -205,7 +195,7 @@ func ParseHeader(b []byte) (Header, error) {
 	return h, nil
 }
 
-// check holds the header's rules that need no other bytes. It has a value's receiver so that h does not escape into the errors.
+// check validates the header fields. The value receiver keeps h from escaping to the heap through the errors.
 func (h Header) check() error {
 	switch {
 	case h.Kind != KindData && h.Kind != KindControl && h.Kind != KindLost:
@@ -227,7 +217,7 @@ func (h Header) check() error {
 	case h.PayloadBytes == 0:
 		return fmt.Errorf("batch without a payload: %w", storage.ErrInvalid)
 	case h.Codec == CodecNone && h.PayloadBytes != h.PlainBytes:
-		return fmt.Errorf("uncompressed batch of %d bytes says %d: %w", h.PayloadBytes, h.PlainBytes, storage.ErrInvalid)
+		return fmt.Errorf("uncompressed batch has %d bytes but declares %d: %w", h.PayloadBytes, h.PlainBytes, storage.ErrInvalid)
 	case !h.Slice.Valid():
 		return fmt.Errorf("batch slice prefix %d, depth %d: %w", h.Slice.Prefix, h.Slice.Depth, storage.ErrInvalid)
 	case h.Lowest > h.Highest:
@@ -248,7 +238,7 @@ func Verify(b []byte) (Header, error) {
 		return Header{}, err
 	}
 	if len(b) != h.Size() {
-		return Header{}, fmt.Errorf("batch of %d bytes says %d: %w", len(b), h.Size(), storage.ErrCorrupt)
+		return Header{}, fmt.Errorf("batch has %d bytes but declares %d: %w", len(b), h.Size(), storage.ErrCorrupt)
 	}
 	if sum := crc32.Checksum(b[HeaderSize:], castagnoli); sum != h.PayloadCRC {
 		return Header{}, fmt.Errorf("batch payload: CRC %08x, computed %08x: %w", h.PayloadCRC, sum, storage.ErrCorrupt)
@@ -256,9 +246,7 @@ func Verify(b []byte) (Header, error) {
 	return h, nil
 }
 
-// Stamp fills in, in place, what only the primary knows, and recomputes the header's CRC. The payload and its CRC stay untouched,
-// so damage that b had before is still seen after. b must begin with a header that ParseHeader took; base leaves room for its
-// records up to storage.MaxOffset. It panics if b is shorter than a header or covered is not a valid slice.
+// Stamp sets the fields that the primary assigns, in place, and recomputes the header CRC. The payload CRC is unchanged, so existing corruption remains detectable. b must start with a valid header, and the records must fit between base and storage.MaxOffset. It panics if b is shorter than a header or covered is invalid.
 func Stamp(b []byte, base storage.Offset, appendTime storage.Time, covered storage.Slice) {
 	if !covered.Valid() {
 		panic("batch: stamp with an invalid slice")
@@ -272,7 +260,7 @@ func Stamp(b []byte, base storage.Offset, appendTime storage.Time, covered stora
 	sealHeader(b)
 }
 
-// put writes every field of h but the header CRC, which sealHeader computes over what stands there then.
+// put writes all fields of h to b, except the header CRC.
 func (h *Header) put(b []byte) {
 	b = b[:HeaderSize]
 	le := binary.LittleEndian
@@ -295,8 +283,7 @@ func (h *Header) put(b []byte) {
 	le.PutUint32(b[offPayloadCRC:], h.PayloadCRC)
 }
 
-// Lost is the batch that stands in the place of records from base on that are lost, in as many bytes as they took: size, at least HeaderSize+1. It is a pure function
-// of its arguments, and its payload is zeros. It panics if ParseHeader would not take the result.
+// Lost builds the placeholder batch for lost records starting at base. size is the number of bytes they occupied, at least HeaderSize+1. The result is deterministic and its payload is zeros. It panics if the header would be invalid.
 func Lost(base storage.Offset, records uint32, appended storage.Time, size int) []byte {
 	b := make([]byte, size)
 	payload := b[HeaderSize:]

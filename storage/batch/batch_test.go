@@ -255,7 +255,7 @@ func TestHeaderRules(t *testing.T) {
 	}
 }
 
-// A batch without a record would take no offset: nobody can build one, and none is taken.
+// An empty batch would occupy no offset, so both the builder and the parser reject it.
 func TestEmptyBatchIsRefused(t *testing.T) {
 	inv.Covers(t, "INV-D16")
 	var empty Builder

@@ -8,8 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ErrFull: the record is within its limits but the batch has no room for it; it goes into the next one. It wraps
-// storage.ErrTooLarge.
+// ErrFull means that the record is valid but must go into the next batch. It wraps storage.ErrTooLarge.
 var ErrFull = fmt.Errorf("batch is full: %w", storage.ErrTooLarge)
 
 // Builder collects records and makes batches of them. The zero value is ready. It keeps its buffer over Reset, so a reused one
@@ -22,7 +21,7 @@ type Builder struct {
 	low, high storage.Position
 }
 
-// Options is what Build puts into the header beside what the records say.
+// Options holds the header fields that Build cannot derive from the records.
 type Options struct {
 	// Kind 0 means KindData.
 	Kind Kind
@@ -32,7 +31,7 @@ type Options struct {
 	Producer storage.ProducerID
 	Epoch    uint32
 	Sequence uint64
-	// Slice is the one that the batch was cut for; the zero value is the whole keyspace.
+	// Slice is the slice that the batch was split for. The zero value is the whole keyspace.
 	Slice storage.Slice
 }
 

@@ -35,7 +35,7 @@ var (
 	}}
 )
 
-// compressRoom is what compress may need for n bytes, so that a caller reserves once.
+// compressRoom returns the worst-case compressed size of n bytes, so that the caller allocates once.
 func compressRoom(n int, codec Codec) int {
 	switch codec {
 	case CodecS2:
@@ -67,9 +67,7 @@ func compress(dst, plain []byte, codec Codec) (_ []byte, ok bool) {
 	return dst, true
 }
 
-// decompress writes the payload's plain bytes into buf, which has the declared length, and fails unless they fill it exactly. It
-// takes no memory beyond buf but a pooled decoder's own tables, and, when a frame lies about its length, less than twice buf for
-// the moment it takes to see that.
+// decompress decompresses payload into buf and fails unless it fills buf exactly. It allocates only a pooled decoder's tables and, briefly, less than twice len(buf) if a frame declares a wrong length.
 func decompress(buf, payload []byte, codec Codec) error {
 	switch codec {
 	case CodecS2:
@@ -78,7 +76,7 @@ func decompress(buf, payload []byte, codec Codec) error {
 			return fmt.Errorf("batch payload is not s2: %w", storage.ErrInvalid)
 		}
 		if n != len(buf) {
-			return fmt.Errorf("batch payload of %d bytes uncompressed says %d: %w", n, len(buf), storage.ErrInvalid)
+			return fmt.Errorf("batch payload decompresses to %d bytes but declares %d: %w", n, len(buf), storage.ErrInvalid)
 		}
 		if _, err := s2.Decode(buf, payload); err != nil {
 			return fmt.Errorf("batch payload is not s2: %w", storage.ErrInvalid)
@@ -95,7 +93,7 @@ func decompress(buf, payload []byte, codec Codec) error {
 			return fmt.Errorf("batch payload is not zstd of %d bytes: %w: %w", len(buf), storage.ErrInvalid, err)
 		}
 		if len(out) != len(buf) {
-			return fmt.Errorf("batch payload of %d bytes uncompressed says %d: %w", len(out), len(buf), storage.ErrInvalid)
+			return fmt.Errorf("batch payload decompresses to %d bytes but declares %d: %w", len(out), len(buf), storage.ErrInvalid)
 		}
 		if len(buf) > 0 && &out[0] != &buf[0] { // never seen under the capacity limit, but buf would hold rubbish
 			copy(buf, out)
@@ -105,7 +103,7 @@ func decompress(buf, payload []byte, codec Codec) error {
 	return fmt.Errorf("batch codec %d: %w", uint8(codec), ErrUnknownCodec)
 }
 
-// checkFrame demands exactly one zstd frame that says it holds want bytes, before anything is decompressed.
+// checkFrame checks, without decompressing, that p is exactly one zstd frame that declares want bytes.
 func checkFrame(p []byte, want int) error {
 	bad := func(what string) error { return fmt.Errorf("batch payload: zstd %s: %w", what, storage.ErrInvalid) }
 	var f zstd.Header
@@ -116,11 +114,11 @@ func checkFrame(p []byte, want int) error {
 	case f.DictionaryID != 0:
 		return bad("frame needs a dictionary")
 	case !f.HasFCS || f.FrameContentSize != uint64(want):
-		return bad("frame does not say the batch's uncompressed length")
+		return bad("frame does not declare the batch's uncompressed length")
 	}
 	for last := false; !last; {
 		if len(rest) < 3 {
-			return bad("frame is cut off")
+			return bad("frame is truncated")
 		}
 		head := uint32(rest[0]) | uint32(rest[1])<<8 | uint32(rest[2])<<16
 		last = head&1 != 0
@@ -129,27 +127,26 @@ func checkFrame(p []byte, want int) error {
 			size = 1
 		}
 		if size > len(rest)-3 {
-			return bad("block is cut off")
+			return bad("block is truncated")
 		}
 		rest = rest[3+size:]
 	}
 	if f.HasCheckSum {
 		if len(rest) < 4 {
-			return bad("frame is cut off")
+			return bad("frame is truncated")
 		}
 		rest = rest[4:]
 	}
 	if len(rest) != 0 {
-		return bad("frame is followed by more")
+		return bad("frame has trailing data")
 	}
 	return nil
 }
 
-// plainBuffers holds buffers for payloads that are looked at and forgotten.
+// plainBuffers pools scratch buffers for decompressed payloads.
 var plainBuffers = sync.Pool{New: func() any { return new([]byte) }}
 
-// plainPayload gives the uncompressed payload of a verified batch. It aliases b for CodecNone, else a pooled buffer; release, if
-// not nil, is called when the caller has done with it.
+// plainPayload returns the uncompressed payload of a verified batch. It aliases b for CodecNone and a pooled buffer otherwise. The caller passes release to releasePlain when done.
 func plainPayload(h *Header, b []byte) (plain []byte, release *[]byte, err error) {
 	payload := b[HeaderSize:h.Size()]
 	if h.Codec == CodecNone {

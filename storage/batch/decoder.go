@@ -14,12 +14,9 @@ type Decoder struct {
 	err  error
 }
 
-// Open verifies b (as Verify does) and readies its records for Next. It decompresses, if need be, into a buffer of the decoder's
-// own, which it reuses: records of the batch before are invalid then. Whoever wants them to live on uses a new Decoder. The
-// decoder reads b until the last record: b must not change.
+// Open verifies b and prepares its records for Next. It reuses the decompression buffer, which invalidates the previous batch's records; use a new Decoder to retain them. b must not change until the last record is read.
 //
-// Memory: nothing for CodecNone, else at most the header's uncompressed length, which is at most storage.MaxBatchBytes. A payload
-// that does not decompress to exactly that length is storage.ErrInvalid.
+// Open allocates nothing for CodecNone, and otherwise at most the declared uncompressed length, up to storage.MaxBatchBytes. A payload that decompresses to a different length fails with storage.ErrInvalid.
 func (d *Decoder) Open(b []byte) (Header, error) {
 	d.left, d.err = 0, nil
 	h, err := Verify(b)
@@ -58,21 +55,17 @@ func (d *Decoder) Next(r *Record) bool {
 		return false
 	}
 	if d.left--; d.left == 0 {
-		d.err = d.w.end() // the last record is good; the lie about the length is told after it
+		d.err = d.w.end() // the last record is valid; Err reports trailing bytes
 	}
 	return true
 }
 
-// Err is nil, or why the batch could not be read whole: what Open returned, or storage.ErrInvalid or storage.ErrTooLarge from its
-// records.
+// Err returns the error that stopped decoding, if any: Open's error, or storage.ErrInvalid or storage.ErrTooLarge for a record.
 func (d *Decoder) Err() error { return d.err }
 
-// Check is Verify and a look at every record: that the payload decompresses to the declared length, that the records fill it
-// exactly and keep their limits, that times and positions are what the header says, and that the slice holds them. It is what a
-// batch from outside must pass before it is appended. A batch that passes decodes without error and Split takes it.
+// Check runs Verify and validates every record: the payload decompresses to the declared length, the records fill it exactly and respect the limits, and their times and positions match the header and its slice. Untrusted batches must pass Check before they are appended. A batch that passes can be decoded and split.
 //
-// It allocates nothing for CodecNone and otherwise uses a pooled buffer of at most storage.MaxBatchBytes. Errors: as Verify;
-// storage.ErrInvalid for a lie of the builder, storage.ErrTooLarge for a record beyond its limits.
+// It allocates nothing for CodecNone and otherwise uses a pooled buffer of at most storage.MaxBatchBytes. Errors: those of Verify, storage.ErrInvalid for inconsistent content, storage.ErrTooLarge for an oversized record.
 func Check(b []byte) (Header, error) {
 	h, err := Verify(b)
 	if err != nil {
@@ -103,7 +96,7 @@ func checkRecords(h Header, plain []byte) error {
 			return fmt.Errorf("record %d: %w", i, err)
 		}
 		if i == 0 && r.Time != h.FirstTime {
-			return fmt.Errorf("first record is not of the batch's first time: %w", storage.ErrInvalid)
+			return fmt.Errorf("first record's time does not match the batch header: %w", storage.ErrInvalid)
 		}
 		latest = max(latest, r.Time)
 		if r.Key == nil && h.Producer.IsZero() {
@@ -120,15 +113,14 @@ func checkRecords(h Header, plain []byte) error {
 		return err
 	}
 	if latest != h.MaxTime {
-		return fmt.Errorf("latest record time %d, batch says %d: %w", latest, h.MaxTime, storage.ErrInvalid)
+		return fmt.Errorf("latest record time is %d but the batch declares %d: %w", latest, h.MaxTime, storage.ErrInvalid)
 	}
-	// Keyless records without a producer id live where the builder put them: then the header may say more than the keys do, not
-	// less.
+	// Without a producer ID, the builder chooses the position of keyless records. The header's bounds may then be wider than those of the keys, but not narrower.
 	if exact := low == h.Lowest && high == h.Highest; !exact && (!free || low < h.Lowest || high > h.Highest) {
-		return fmt.Errorf("positions of the records are not those that the batch says: %w", storage.ErrInvalid)
+		return fmt.Errorf("record positions do not match the batch header: %w", storage.ErrInvalid)
 	}
 	if !h.FitsIn(h.Slice) {
-		return fmt.Errorf("positions of the batch lie outside its slice %s: %w", h.Slice, storage.ErrInvalid)
+		return fmt.Errorf("batch positions are outside its slice %s: %w", h.Slice, storage.ErrInvalid)
 	}
 	return nil
 }

@@ -143,7 +143,7 @@ func writeFixture(t *testing.T, name string, f fixture) {
 	}
 }
 
-// TestLostIsFrozen: what stands in the place of lost records is the same bytes wherever and whenever it is made, takes their offsets, and is nothing that a producer may send.
+// A lost batch is deterministic, occupies the lost offsets, and is rejected from producers.
 func TestLostIsFrozen(t *testing.T) {
 	b := Lost(1<<33, 40_000, 1_800_000_000_000_000_000, HeaderSize+3)
 	text, err := os.ReadFile("testdata/lost.txt")

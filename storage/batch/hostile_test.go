@@ -84,7 +84,7 @@ func TestHostileRecords(t *testing.T) {
 	}
 }
 
-// Lies of the header about its records: a reader can live with them, an append must not.
+// Consumers tolerate a header that contradicts its records, but appends must not.
 func TestHeaderLies(t *testing.T) {
 	keyed := Record{Key: []byte("k"), Value: []byte("v"), Time: 50}
 	p := storage.PositionOfKey([]byte("k"))
@@ -202,7 +202,7 @@ func TestBombsAreBounded(t *testing.T) {
 	}
 }
 
-// A header alone can make nobody take memory: lengths beyond the limit stop before the payload is touched.
+// Oversized lengths are rejected before any allocation for the payload.
 func TestDeclaredLengthIsBounded(t *testing.T) {
 	payload := zstdOf(t, make([]byte, 16<<20))
 	b := forge(payload, 16<<20, 1, CodecZstd, nil)

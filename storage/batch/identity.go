@@ -7,8 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Identities names the records of one batch within their topic. A record has one name however often it is read, and each copy that its producer has stored by
-// sending it again has the same one, however that was cut. Where the batch has no producer id, a name is of the place and time of one copy.
+// Identities generates IDs for the records of a batch, unique within the topic. An ID is stable across reads, and duplicates from producer retries share it, even if the batch was split differently. Without a producer ID, it derives from the record's location and append time.
 type Identities struct {
 	header *Header
 	passed uint64
@@ -20,17 +19,17 @@ func NewIdentities(h *Header) *Identities {
 	return &Identities{header: h, same: map[storage.Position]uint64{}}
 }
 
-// Next is the name of the next record, which is r. Every record of the batch must be passed, in order.
+// Next returns the ID of r. It must be called for every record of the batch, in order.
 func (n *Identities) Next(r *Record) string {
 	h, id := n.header, make([]byte, 0, 48)
-	if h.Producer.IsZero() { // these are shorter than the others ever are
+	if h.Producer.IsZero() { // these IDs are always shorter, so the two forms cannot collide
 		id = binary.BigEndian.AppendUint64(id, uint64(h.AppendTime))
 		id = append(binary.AppendUvarint(id, uint64(h.Slice.Prefix)), h.Slice.Depth)
 		id = binary.AppendUvarint(id, uint64(h.Base)+n.passed)
 		n.passed++
 		return base64.RawURLEncoding.EncodeToString(id)
 	}
-	// Not the record's index: a batch that is sent again may be cut in another way. What shares a position stays together.
+	// The record's index is not stable, because a retried batch may be split differently. Records with the same position always stay together.
 	at := h.KeylessPosition()
 	if r.Key != nil {
 		at = storage.PositionOfKey(r.Key)

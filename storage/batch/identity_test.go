@@ -8,7 +8,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestIdentitiesSurviveACut: a batch that is sent again to other ranges has records of the same names, and no two of them share one.
+// A batch that is retried on different ranges keeps its record IDs, and they stay unique.
 func TestIdentitiesSurviveACut(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		records := rapid.SliceOfN(rapid.Custom(genRecord), 1, 40).Draw(rt, "records")

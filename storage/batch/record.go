@@ -11,9 +11,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Record is one record. Whoever hands one out says how long its slices live.
+// Record is one record. Functions that return one document the lifetime of its slices.
 type Record struct {
-	// Key is nil if the record has none; a key of length 0 is another thing.
+	// Key is nil if the record has no key, which differs from an empty key.
 	Key []byte
 	// Value may be empty. Nil and empty are the same.
 	Value []byte
@@ -56,8 +56,7 @@ func (h *Header) KeylessPosition() storage.Position {
 	return KeylessPosition(h.Producer, h.Sequence)
 }
 
-// CheckRecord holds r against the limits of one record. Errors: storage.ErrTooLarge, the text names the limit; storage.ErrInvalid
-// for a header key that is not UTF-8.
+// CheckRecord validates r against the record limits. Errors: storage.ErrTooLarge, naming the limit; storage.ErrInvalid for a header key that is not UTF-8.
 func CheckRecord(r *Record) error {
 	if len(r.Headers) > storage.MaxHeaders {
 		return storage.LimitHeaders.Exceeded(len(r.Headers))
@@ -115,8 +114,7 @@ func appendRecord(dst []byte, r *Record, first storage.Time) []byte {
 	return binary.AppendUvarint(dst, uint64(delta<<1)^uint64(delta>>63)) // zigzag
 }
 
-// walker reads the records of an uncompressed payload, front to back. Its errors wrap storage.ErrInvalid or storage.ErrTooLarge:
-// the CRC was right, so the builder lied.
+// walker iterates over the records of an uncompressed payload. The CRC has already matched, so its errors wrap storage.ErrInvalid or storage.ErrTooLarge.
 type walker struct {
 	rest  []byte
 	first storage.Time
@@ -228,10 +226,10 @@ func (w *walker) uvarint() (uint64, bool) {
 }
 
 func errVarint() error {
-	return fmt.Errorf("record: cut off or over-long number: %w", storage.ErrInvalid)
+	return fmt.Errorf("record: truncated or overlong varint: %w", storage.ErrInvalid)
 }
 
-// end is called after the last record.
+// end rejects trailing bytes after the last record.
 func (w *walker) end() error {
 	if len(w.rest) != 0 {
 		return fmt.Errorf("batch payload has %d bytes after its last record: %w", len(w.rest), storage.ErrInvalid)

@@ -7,24 +7,19 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Part is what one slice gets of a batch that Split cut.
+// Part holds the records of a split batch that belong to one slice.
 type Part struct {
 	// Slice is the one asked for; the part's header carries it.
 	Slice storage.Slice
 	// Data is a batch of its own.
 	Data []byte
-	// Indexes are the places that the part's records had in the whole batch, rising.
+	// Indexes are the records' indexes in the original batch, in ascending order.
 	Indexes []uint32
 }
 
-// Split cuts a data batch into one per slice that has records, in the order of slices, which must be disjoint and in keyspace
-// order. The records keep their order inside a part; kind, codec, producer id, epoch, sequence and times go over; base offset and
-// append time are 0 again. The same batch and slices give the same parts, so a resend is cut alike. The batch is checked as Check
-// does.
+// Split validates a data batch as Check does and splits it into one batch per slice that has records. The slices must be disjoint and in keyspace order. Parts keep the record order, kind, codec, producer ID, epoch, sequence and times; base offset and append time are reset to 0. The result is deterministic, so a retry is split identically.
 //
-// Split takes about twice the uncompressed length in memory, and 4 bytes a record. Errors: as Check; storage.ErrInvalid also for
-// slices that overlap, are out of order, or leave out a record; storage.ErrTooLarge if times far apart make a part longer than a
-// batch may be.
+// Split allocates about twice the uncompressed length plus 4 bytes per record. Errors: those of Check; storage.ErrInvalid if the slices overlap, are out of order, or miss a record; storage.ErrTooLarge if larger time deltas push a part over the batch size limit.
 func Split(b []byte, into []storage.Slice) ([]Part, error) {
 	for i, s := range into {
 		if !s.Valid() || i > 0 && into[i-1].Last() >= s.First() {
@@ -49,7 +44,7 @@ func Split(b []byte, into []storage.Slice) ([]Part, error) {
 	return cut(&h, plain, into)
 }
 
-// cut goes over the records once; each goes to the builder of its slice.
+// cut distributes the records to one builder per slice.
 func cut(h *Header, plain []byte, into []storage.Slice) ([]Part, error) {
 	type piece struct {
 		Builder

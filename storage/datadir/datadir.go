@@ -1,7 +1,6 @@
-// Package datadir is a broker's data directory: one lock, and a marker file that says whose directory it is.
+// Package datadir manages a broker's data directory: its lock, and a marker file that identifies the broker and cluster.
 //
-// The marker is small text: JSON, then a line with its CRC32C. It is replaced whole (temporary file, sync, rename, directory sync), so after
-// any crash it is the old one or the new one. A Dir is safe for concurrent use; it starts no goroutine.
+// The marker is a line of JSON followed by its CRC32C. It is replaced atomically (temporary file, fsync, rename, directory fsync), so a crash leaves the old or the new version. A Dir is safe for concurrent use and starts no goroutines.
 package datadir
 
 import (
@@ -22,40 +21,39 @@ const (
 	tempName   = markerName + ".tmp"
 	lockName   = "LOCK"
 	spareName  = "SPARE"
-	// spareBytes is what a start may write before it serves: the marker, and the Raft log of its registration.
+	// spareBytes covers the writes needed at startup: the marker and the Raft log entries for registration.
 	spareBytes = 16 << 20
 	// Format is the version of the directory's layout that this build writes.
 	Format = 1
-	// maxMarker bounds what is read of a marker.
+	// maxMarker limits the size of a marker file.
 	maxMarker = 64 << 10
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Marker is what the directory knows of itself.
+// Marker is the persistent identity and state of a data directory.
 type Marker struct {
 	Format  int    `json:"format"`
 	Cluster string `json:"cluster_id"` // 32 hex digits; empty until the broker belongs to one
 	Broker  string `json:"broker_id"`  // 16 hex digits
 	// Boot counts the starts of a process on this directory.
 	Boot storage.Boot `json:"boot"`
-	// Level is the highest that the cluster has reached while this broker was in it: a build that does not understand it changes nothing here.
+	// Level is the highest feature level the cluster reached while this broker was a member. A build that does not support it leaves the directory unchanged.
 	Level storage.Level `json:"level"`
-	// Journal: the directory has a journal; its absence is damage.
+	// Journal is set once a journal exists. A missing journal is then corruption.
 	Journal bool `json:"journal"`
-	// Founding: this start, or one before that a crash cut short, founds the cluster.
+	// Founding is set while this broker bootstraps the cluster, including after a crash during bootstrap.
 	Founding bool `json:"founding"`
-	// Joining: the cluster has admitted this broker, and no start has come as far as being registered there.
+	// Joining is set when the cluster has admitted this broker but it has not registered yet.
 	Joining bool `json:"joining,omitempty"`
-	// Registered: the newest boot was accepted by the cluster. Proof is the newest journal group that was here before a start wrote anything
-	// itself: a disk that was refused must not grow, start by start, into what it claims to be.
+	// Registered is set if the cluster accepted the latest boot. Proof is the last journal commit group that existed before startup wrote anything. It keeps a rejected, rolled-back disk from reaching the expected group number through repeated restarts.
 	Registered bool   `json:"registered,omitempty"`
 	Proof      uint64 `json:"proof,omitempty"`
-	// GivenUp are the ids, separated by spaces, of brokers whose disks an operator has given up in a recovery that was made on this directory.
+	// GivenUp lists the space-separated IDs of brokers that an operator declared lost in a recovery run on this directory.
 	GivenUp string `json:"given_up,omitempty"`
 	// Time is when a broker last ran here with a clock that it trusted, in ns since 1970.
 	Time storage.Time `json:"time,omitempty"`
-	// StorageFailed is why writing ended, until an operator or a completed recovery clears it.
+	// StorageFailed is the error that stopped writes, until an operator or a completed recovery clears it.
 	StorageFailed string `json:"storage_failed,omitempty"`
 }
 
@@ -83,7 +81,7 @@ func Open(fs vfs.FS, rand io.Reader) (*Dir, error) {
 	}
 	lock, err := fs.Lock(lockName)
 	if errors.Is(err, vfs.ErrLocked) {
-		return nil, fmt.Errorf("%w: another broker runs on it", storage.ErrFolderRefused)
+		return nil, fmt.Errorf("%w: another broker is using it", storage.ErrFolderRefused)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: it cannot be locked: %w", storage.ErrFolderRefused, err)
@@ -93,7 +91,7 @@ func Open(fs vfs.FS, rand io.Reader) (*Dir, error) {
 		return nil, errors.Join(err, lock.Close())
 	}
 	if found {
-		// Again under the lock: who held it a moment ago may have changed it.
+		// Reread under the lock: the previous holder may have changed the marker.
 		marker, found, err = read(fs)
 	}
 	if err == nil && !found {
@@ -109,7 +107,7 @@ func Open(fs vfs.FS, rand io.Reader) (*Dir, error) {
 	return d, nil
 }
 
-// Look returns the marker without locking or changing anything; that of a directory which Open would make one for is empty. Errors are Open's.
+// Look returns the marker without locking or changing the directory. An uninitialized directory yields an empty marker. Errors are those of Open.
 func Look(fs vfs.FS) (Marker, error) {
 	m, found, err := read(fs)
 	if err == nil && !found {
@@ -118,12 +116,11 @@ func Look(fs vfs.FS) (Marker, error) {
 	return m, err
 }
 
-// makeRoom gives up half of the spare file where less is free than a start needs: a disk that others have filled must not keep a broker from serving what is
-// on it, and not the next start either, when they go on.
+// makeRoom frees half of the spare file if there is too little space to start, so that a broker can serve reads from a full disk. The other half is kept for later starts.
 func (d *Dir) makeRoom() error {
 	free, _, err := d.fs.Space(".")
 	if err != nil || free >= spareBytes {
-		return nil // if it can't be told, the first write will
+		return nil // if free space is unknown, the first write reports a full disk
 	}
 	left, err := d.spare().Left()
 	if err != nil {
@@ -132,15 +129,15 @@ func (d *Dir) makeRoom() error {
 	if left > 0 {
 		return d.spare().Cut(left / 2 / vfs.BlockSize * vfs.BlockSize)
 	}
-	if err := d.fs.Remove(spareName); err != nil && !vfs.IsNotExist(err) { // one of an earlier build has its space beyond its size
-		return fmt.Errorf("give up the spare file: %w", err)
+	if err := d.fs.Remove(spareName); err != nil && !vfs.IsNotExist(err) { // earlier builds allocated the space beyond the file's size
+		return fmt.Errorf("release the spare file: %w", err)
 	}
 	return nil
 }
 
 func (d *Dir) spare() Spare { return Spare{FS: d.fs, Name: spareName, Bytes: spareBytes} }
 
-// KeepSpare makes the spare file, the room of the next start on a full disk, if there is ample space. It may be called at any time.
+// KeepSpare allocates the spare file, which allows startup on a full disk, if there is ample space. It may be called at any time.
 func (d *Dir) KeepSpare() error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -151,7 +148,7 @@ func (d *Dir) KeepSpare() error {
 func fresh(rand io.Reader) (Marker, error) {
 	var b [8]byte
 	if _, err := io.ReadFull(rand, b[:]); err != nil {
-		return Marker{}, fmt.Errorf("draw a broker id: %w", err)
+		return Marker{}, fmt.Errorf("generate a broker id: %w", err)
 	}
 	id := storage.BrokerID(0)
 	for _, c := range b {
@@ -167,7 +164,7 @@ func mustBeEmpty(fs vfs.FS) error {
 	}
 	for _, e := range entries {
 		if e.Name != lockName && e.Name != tempName && e.Name != "lost+found" {
-			return fmt.Errorf("%w: it has no marker and is not empty (it holds %q): name an empty folder, or one of a broker", storage.ErrFolderRefused, e.Name)
+			return fmt.Errorf("%w: it has no marker and is not empty (it holds %q): specify an empty directory or a broker's data directory", storage.ErrFolderRefused, e.Name)
 		}
 	}
 	return nil
@@ -192,14 +189,14 @@ func read(fs vfs.FS) (m Marker, found bool, err error) {
 	return m, err == nil, err
 }
 
-// Parse reads a marker's bytes. A newer format is told before anything else is asked of them.
+// Parse decodes a marker. It reports a newer format before validating any other field.
 func Parse(b []byte) (Marker, error) {
 	bad := func(what string) (Marker, error) {
 		return Marker{}, fmt.Errorf("%w: marker file %s: %s", storage.ErrFolderRefused, markerName, what)
 	}
 	body, sum, ok := strings.Cut(string(b), "\n")
 	if !ok {
-		return bad("it is cut short")
+		return bad("it is truncated")
 	}
 	if sum != fmt.Sprintf("crc32c %08x\n", crc32.Checksum([]byte(body), castagnoli)) {
 		return bad("its checksum is wrong")
@@ -212,19 +209,19 @@ func Parse(b []byte) (Marker, error) {
 		return bad("it is not JSON")
 	}
 	if v.Format > Format || v.Level > storage.CurrentLevel {
-		return Marker{}, fmt.Errorf("%w: %w: format %d, level %d; this build knows %d and %d", storage.ErrFolderRefused, storage.ErrNewerFormat,
+		return Marker{}, fmt.Errorf("%w: %w: format %d, feature level %d; this build supports %d and %d", storage.ErrFolderRefused, storage.ErrNewerFormat,
 			v.Format, v.Level, Format, storage.CurrentLevel)
 	}
 	var m Marker
 	if err := json.Unmarshal([]byte(body), &m); err != nil {
-		return bad("its fields do not fit")
+		return bad("invalid field types")
 	}
 	if _, err := storage.ParseBrokerID(m.Broker); err != nil || m.Format < 1 {
-		return bad("it names no broker")
+		return bad("invalid broker id or format")
 	}
 	if m.Cluster != "" {
 		if _, err := storage.ParseTopicUID(m.Cluster); err != nil { // the same 32 digits
-			return bad("its cluster id is not one")
+			return bad("invalid cluster id")
 		}
 	}
 	return m, nil

@@ -53,8 +53,7 @@ func TestMarkerLives(t *testing.T) {
 	}
 }
 
-// TestPowerCuts cuts the power at every operation of a founding and of an update, with every single unit kept or lost: the marker is the old one
-// or the new one, or the folder is as good as empty.
+// A power loss at any step of initialization or update leaves the old marker, the new marker, or an effectively empty directory.
 func TestPowerCuts(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	states := 0
@@ -155,7 +154,7 @@ func sealed(json string) string {
 	return json + fmt.Sprintf("\ncrc32c %08x\n", crc32.Checksum([]byte(json), castagnoli))
 }
 
-// TestRefusalsChangeNothing: newer formats and levels, damage and strange folders are refused, told apart, and left as they are.
+// Newer formats and levels, corruption and foreign directories get distinct errors and are left unchanged.
 func TestRefusalsChangeNothing(t *testing.T) {
 	inv.Covers(t, "INV-R11")
 	const fine = `{"format":1,"cluster_id":"","broker_id":"00000000000000ff","boot":3,"level":1,"journal":true,"founding":false}`
@@ -203,8 +202,7 @@ func TestNoBrokerIDWithoutRandomness(t *testing.T) {
 	open(t, fs)
 }
 
-// TestFullDiskDoesNotKeepAStart: somebody has filled the disk to the last byte, and the marker of the next start still finds room. When there is room
-// again, it is kept for another time.
+// The spare file makes room for the marker, and is refilled when space is available again.
 func TestFullDiskDoesNotKeepAStart(t *testing.T) {
 	inv.Covers(t, "INV-R7")
 	fs := memfs.New(memfs.Options{Capacity: 8 * spareBytes})

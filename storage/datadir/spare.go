@@ -7,27 +7,26 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// Spare is a file that keeps space in hand for a full disk. It holds nothing, and after a crash it is there, whole or in part, or not. Its methods
-// are called one at a time.
+// Spare is an empty file that reserves space for release when the disk is full. After a crash it may be complete, partial or missing. It is not safe for concurrent use.
 type Spare struct {
 	FS    vfs.FS
 	Name  string
 	Bytes int64
 }
 
-// Left is how many bytes it can give.
+// Left returns the number of bytes still reserved.
 func (s Spare) Left() (int64, error) {
 	e, err := s.FS.Stat(s.Name)
 	if vfs.IsNotExist(err) {
 		return 0, nil
 	}
 	if err != nil {
-		return 0, fmt.Errorf("look at the spare file: %w", err)
+		return 0, fmt.Errorf("stat the spare file: %w", err)
 	}
 	return min(e.Size, s.Bytes), nil
 }
 
-// Fill makes the file whole if four times of it are free, and reports whether it is.
+// Fill grows the file to its full size if four times that much is free. It reports whether the file has its full size.
 func (s Spare) Fill() (bool, error) {
 	left, err := s.Left()
 	if err != nil || left == s.Bytes {
@@ -45,16 +44,16 @@ func (s Spare) Fill() (bool, error) {
 		f, err = s.FS.Create(s.Name)
 	}
 	if err != nil {
-		return false, fmt.Errorf("make the spare file: %w", err)
+		return false, fmt.Errorf("create the spare file: %w", err)
 	}
-	// The size comes last: up to there the space is reserved. Beyond it a cut would give nothing back.
+	// Set the size last, so that it never exceeds the allocated space that Shrink can release.
 	if err := errors.Join(f.Allocate(0, s.Bytes), f.Truncate(s.Bytes), f.Close()); err != nil {
-		return false, fmt.Errorf("make the spare file: %w", err)
+		return false, fmt.Errorf("create the spare file: %w", err)
 	}
 	return true, nil
 }
 
-// Cut gives up what is beyond left.
+// Cut releases all but left bytes.
 func (s Spare) Cut(left int64) error {
 	f, err := s.FS.OpenWrite(s.Name)
 	if vfs.IsNotExist(err) {
@@ -64,7 +63,7 @@ func (s Spare) Cut(left int64) error {
 		err = errors.Join(f.Truncate(left), f.Sync(), f.Close()) // synced, as some file systems hand out freed space only then
 	}
 	if err != nil {
-		return fmt.Errorf("give up the spare file: %w", err)
+		return fmt.Errorf("release the spare file: %w", err)
 	}
 	return nil
 }

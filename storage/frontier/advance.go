@@ -6,9 +6,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Advance moves f up to p, to which a reader of that part of f has come, and reports whether it stands there then. It never moves back: where f is behind p already, or
-// does not have all of p's slice, it stays as it is. Both must fit v.
-// It changes f.Positions in place.
+// Advance moves f forward to p, in place, and reports whether f is then at p. f is unchanged if it is already past p or does not cover p's slice. Both must fit v.
 func (f *Frontier) Advance(p Position, v View) bool {
 	first, end := f.FindOverlap(p.Slice)
 	next := p.Slice.First()
@@ -26,7 +24,7 @@ func (f *Frontier) Advance(p Position, v View) bool {
 	}
 	moved := []Position{p}
 	if at := f.Positions[first]; at.Slice != p.Slice && at.Slice.Covers(p.Slice) {
-		// Who reads a range that came of another one has read that to its end.
+		// A consumer that has entered a child range has read the parent to its end.
 		if r, ok := v.Range(at.Range); ok && r.Closed && !r.Gone {
 			at.Offset = r.End.Next()
 		}
@@ -39,7 +37,7 @@ func (f *Frontier) Advance(p Position, v View) bool {
 	return true
 }
 
-// ahead reports whether a reader that was at one position comes to p later.
+// ahead reports whether p comes after at in consumption order.
 func ahead(p, at Position, v View) bool {
 	if p.Range == at.Range {
 		return p.Offset > at.Offset && p.Slice.Covers(at.Slice)
@@ -52,7 +50,7 @@ func ahead(p, at Position, v View) bool {
 	return follows(p.Range, at.Range, v)
 }
 
-// Within is the part of f that lies in these slices, whole positions only.
+// Within returns the positions of f whose slices satisfy holds.
 func (f *Frontier) Within(holds func(storage.Slice) bool) Frontier {
 	out := Frontier{Topic: f.Topic}
 	for _, p := range f.Positions {

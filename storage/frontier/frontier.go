@@ -1,7 +1,6 @@
-// Package frontier is the algebra of reading places. A frontier is a set of positions (range, offset) whose slices are disjoint and cover the
-// keyspace; everything before it was delivered. Cursors and group positions are both frontiers.
+// Package frontier tracks a consumer's progress across range splits and merges. A frontier is a set of positions (range, offset) whose slices are disjoint and cover the keyspace; every record before it was delivered. Cursors and consumer group positions are both frontiers.
 //
-// The package is pure: what the topic looks like comes in as a View. Values are not safe for concurrent use while they are changed.
+// The package is pure: a View supplies the topic's ranges. Values are not safe for concurrent modification.
 package frontier
 
 import (
@@ -12,43 +11,42 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// MaxPositions bounds a frontier: no topic has more ranges alive at once.
+// MaxPositions limits the size of a frontier. No topic has more active ranges.
 const MaxPositions = 4096
 
-// Position says that of Slice everything below Offset in Range was delivered.
+// Position states that all records of Slice below Offset in Range were delivered.
 type Position struct {
 	Range  storage.RangeID
 	Slice  storage.Slice
 	Offset storage.Offset
 }
 
-// Frontier is a whole reading place. Positions are in keyspace order. Rotation is the index of the position that is read first next, so that
-// no range starves.
+// Frontier is a consumer's position in a whole topic. Positions are in keyspace order. Rotation is the index of the position where the next read starts, so that no range starves.
 type Frontier struct {
 	Topic     storage.TopicUID
 	Positions []Position
 	Rotation  uint32
 }
 
-// Range is what a View knows of a range.
+// Range describes a range in a View.
 type Range struct {
 	ID     storage.RangeID
 	Slice  storage.Slice
 	Closed bool           // sealed: End is final
-	Start  storage.Offset // first offset still there
-	End    storage.End    // of a closed range
-	// Lossy: the range was ended by a restore at what came back. A position beyond End is finished, not wrong; its reader is to be told.
+	Start  storage.Offset // first retained offset
+	End    storage.End    // set if the range is sealed
+	// Lossy is set if a restore sealed the range at the end of the restored data. A position past End is valid, and its consumer must be notified of the loss.
 	Lossy bool
-	// Gone: a restore has not brought the range back. Its reader is to be told, and goes on in the ranges that own its slice.
+	// Gone is set if a restore did not recover the range. Its consumer is notified and continues in the ranges that own its slice.
 	Gone bool
-	// Cut are, of a range that is Gone, those that the restore has ended at what came back of them: it had come of some of these.
+	// Cut lists, for a Gone range, the ranges that the restore truncated. They include its ancestors.
 	Cut []storage.RangeID
-	// Parents have to be finished before this range is read; Children follow a closed range.
+	// Parents must be fully read before this range. Children succeed a sealed range.
 	Parents  []storage.RangeID
 	Children []storage.RangeID
 }
 
-// View answers from one state of the topic.
+// View is a consistent snapshot of a topic's ranges.
 type View interface {
 	// Range returns a range, stubs included. False: the topic never issued this id.
 	Range(storage.RangeID) (Range, bool)
@@ -56,13 +54,13 @@ type View interface {
 
 // Errors of a frontier that does not fit its topic. Each wraps storage.ErrInvalid or storage.ErrBeyondEnd.
 var (
-	// ErrMalformed: not a frontier at all, or of another topic.
+	// ErrMalformed means that the frontier is invalid or belongs to another topic.
 	ErrMalformed = fmt.Errorf("not a valid cursor: %w", storage.ErrInvalid)
 	// ErrUnknownRange: a range that the topic never issued.
 	ErrUnknownRange = fmt.Errorf("cursor names a range that the topic never had: %w", storage.ErrInvalid)
 )
 
-// BeyondEndError is a position beyond its closed range's end, with the nearest frontier that is valid. errors.Is(err, storage.ErrBeyondEnd).
+// BeyondEndError reports a position past the end of a sealed range, with the nearest valid frontier. It matches storage.ErrBeyondEnd.
 type BeyondEndError struct {
 	Position Position
 	End      storage.End
@@ -70,7 +68,7 @@ type BeyondEndError struct {
 }
 
 func (e *BeyondEndError) Error() string {
-	return fmt.Sprintf("cursor stands at %d of range %s, which ends at %d", e.Position.Offset, e.Position.Range, e.End)
+	return fmt.Sprintf("cursor is at offset %d of range %s, which ends at %d", e.Position.Offset, e.Position.Range, e.End)
 }
 
 // Unwrap makes it a storage.ErrBeyondEnd.
@@ -89,13 +87,13 @@ func (f *Frontier) Check() error {
 	return err
 }
 
-// CheckPart is Check for a part of a frontier, as a member of a group has: what lies between its positions is somebody else's.
+// CheckPart is Check for a partial frontier, such as a consumer group member's. It allows gaps between positions.
 func (f *Frontier) CheckPart() error {
 	_, _, err := f.check()
 	return err
 }
 
-// check also gives where the last position ends, and whether there is nothing between them.
+// check validates the positions. It returns where the last one ends and whether they are contiguous.
 func (f *Frontier) check() (next storage.Position, whole bool, err error) {
 	if len(f.Positions) > MaxPositions {
 		return 0, false, fmt.Errorf("%d positions: %w", len(f.Positions), ErrMalformed)
@@ -109,7 +107,7 @@ func (f *Frontier) check() (next storage.Position, whole bool, err error) {
 		case !p.Slice.Valid() || p.Offset > storage.MaxOffset+1:
 			return 0, false, fmt.Errorf("position %d: %w", i, ErrMalformed)
 		case p.Range.Topic != f.Topic:
-			return 0, false, fmt.Errorf("position %d is of another topic: %w", i, ErrMalformed)
+			return 0, false, fmt.Errorf("position %d belongs to another topic: %w", i, ErrMalformed)
 		case i > 0 && (next == 0 || p.Slice.First() < next): // 0: the one before reached the end of the keyspace
 			return 0, false, fmt.Errorf("position %d overlaps the one before: %w", i, ErrMalformed)
 		}
@@ -119,7 +117,7 @@ func (f *Frontier) check() (next storage.Position, whole bool, err error) {
 	return next, whole, nil
 }
 
-// Begin is the frontier before everything: the first range of every part of the keyspace, at its start. roots are the ranges without parents.
+// Begin returns the frontier at the start of a topic. roots are the ranges without parents.
 func Begin(topic storage.TopicUID, roots []Range) Frontier {
 	f := Frontier{Topic: topic}
 	for _, r := range roots {
@@ -142,7 +140,7 @@ func (f *Frontier) Sort() {
 	})
 }
 
-// Join makes one position of those that stand at one offset of one range: a reader of two would get the range twice.
+// Join merges sibling positions at the same offset of the same range, which would otherwise be read twice.
 func (f *Frontier) Join() {
 	out := f.Positions[:0]
 	for _, p := range f.Positions {
@@ -162,8 +160,7 @@ func (f *Frontier) Join() {
 	}
 }
 
-// Fit checks f against what the topic is: every range was issued and is read at one place, no position lies beyond a closed range's end, and each position's
-// slice lies in its range's.
+// Fit validates f against the topic: every range exists and has at most one unfinished position, no position is past the end of a sealed range, and each position's slice is within its range's slice.
 func (f *Frontier) Fit(v View) error {
 	var reading map[storage.RangeID]bool
 	if len(f.Positions) > 1 {
@@ -175,11 +172,11 @@ func (f *Frontier) Fit(v View) error {
 			return fmt.Errorf("range %s: %w", p.Range, ErrUnknownRange)
 		}
 		if !r.Slice.Covers(p.Slice) {
-			return fmt.Errorf("position %d: slice %s is not of range %s: %w", i, p.Slice, p.Range, ErrMalformed)
+			return fmt.Errorf("position %d: slice %s is outside range %s: %w", i, p.Slice, p.Range, ErrMalformed)
 		}
 		if reading != nil && !Finished(p, r) {
 			if reading[p.Range] {
-				return fmt.Errorf("position %d: range %s is read at two places: %w", i, p.Range, ErrMalformed)
+				return fmt.Errorf("position %d: range %s has two read positions: %w", i, p.Range, ErrMalformed)
 			}
 			reading[p.Range] = true
 		}
@@ -192,9 +189,7 @@ func (f *Frontier) Fit(v View) error {
 	return nil
 }
 
-// Resolve moves every position that has finished its closed range to the range's children at 0, as often as that is possible. A child of two
-// parents is entered when both are finished; until then the finished one stays. Lineage is followed, never jumped over, and who is Untold stays where he is. f must fit v.
-// It reports whether any has moved.
+// Resolve repeatedly moves positions that have finished a sealed range to the start of its children, and reports whether any moved. A merged range is entered only when both parents are finished. No range is skipped, and positions with an unreported loss stay. f must fit v.
 func (f *Frontier) Resolve(v View) (moved bool) {
 	for i := 0; i < len(f.Positions); {
 		from, to, entered := f.findChild(i, v)
@@ -271,7 +266,7 @@ func (f *Frontier) Contains(p Position) bool {
 	return ok && offset == p.Offset
 }
 
-// Bound is the offset at which reading on from p meets f: 0 if f lies before p's range, MaxOffset+1 if it lies behind. Both must fit v.
+// Bound returns the offset at which a read from p reaches f: 0 if f is before p's range, MaxOffset+1 if it is after. Both must fit v.
 func (f *Frontier) Bound(p Position, v View) storage.Offset {
 	from, to := f.FindOverlap(p.Slice)
 	behind := storage.Offset(0)
@@ -286,7 +281,7 @@ func (f *Frontier) Bound(p Position, v View) storage.Offset {
 	return behind
 }
 
-// follows reports whether a range came of another one, by any number of splits and merges.
+// follows reports whether range id descends from range from through splits and merges.
 func follows(id, from storage.RangeID, v View) bool {
 	// Most searches follow one short path, for which a set costs more than it saves.
 	const shortPath = 64
@@ -323,16 +318,15 @@ func follows(id, from storage.RangeID, v View) bool {
 	return false
 }
 
-// Finished reports whether p has delivered all of a closed range.
+// Finished reports whether p is at or past the end of the sealed range r.
 func Finished(p Position, r Range) bool { return r.Closed && storage.EndBefore(p.Offset) >= r.End }
 
-// Untold reports whether p stands behind what a restore has brought back: its reader is to be told so before he goes on.
+// Untold reports whether p is past the data that a restore recovered. The consumer must be notified before it continues.
 func Untold(p Position, r Range) bool {
 	return r.Gone || r.Lossy && storage.EndBefore(p.Offset) > r.End
 }
 
-// Recover puts whoever is Untold where one reader can be told of all of it: just beyond the ranges that the restore has cut. So each of these, and what follows it, is at
-// one place in f, however the ranges that are Gone had been split and merged. f must fit v; what comes out is to be checked again.
+// Recover moves positions with an unreported loss to just past the end of the ranges that the restore truncated. Each such range then has one position, however its lost descendants were split and merged, so one consumer is notified of the whole loss. f must fit v, and the result must be validated again.
 func (f *Frontier) Recover(v View) {
 	var out []Position
 	told := map[storage.RangeID]bool{}

@@ -107,8 +107,7 @@ func (m *model) merge(id storage.RangeID) bool {
 	return false
 }
 
-// TestEveryRecordOnceInKeyOrder reads a topic that splits and merges under the reader: each record comes exactly once, each key in order, and the
-// frontier stays one, through tokens.
+// The topic splits and merges during the read, and the frontier round-trips through tokens.
 func TestEveryRecordOnceInKeyOrder(t *testing.T) {
 	inv.Covers(t, "INV-C9")
 	rapid.Check(t, func(t *rapid.T) {
@@ -181,8 +180,7 @@ func TestEveryRecordOnceInKeyOrder(t *testing.T) {
 	})
 }
 
-// TestReadingEndsAtAPlace: who reads up to a place gets each record that was written before it once, and none behind it, wherever either stands in the
-// topic's history.
+// A bounded read returns each record before the bound exactly once and none after it, across splits and merges.
 func TestReadingEndsAtAPlace(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newModel()
@@ -338,7 +336,7 @@ func TestHostileTokens(t *testing.T) {
 	}
 }
 
-// TestFrozenToken holds today's reader to a token of the first release.
+// A token of the first release must still decode.
 func TestFrozenToken(t *testing.T) {
 	f := Frontier{Topic: topic, Rotation: 1, Positions: []Position{
 		{Range: rangeID(3), Slice: storage.Slice{Prefix: 0, Depth: 1}, Offset: 17},

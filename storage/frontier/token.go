@@ -21,8 +21,7 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Token is f as an opaque cursor: base64url of a version byte, a protobuf Cursor, and CRC32C. It is no secret and no proof: whoever makes
-// one by hand reads what it says, of this topic, and nothing else.
+// Token encodes f as an opaque cursor: base64url of a version byte, a protobuf Cursor, and a CRC32C. It is neither secret nor signed; a forged token can only select a position in the same topic.
 func (f *Frontier) Token() (string, error) {
 	return encode(tokenVersion, f.toProto())
 }
@@ -35,14 +34,14 @@ func (f *Frontier) toProto() *intrav1.Cursor {
 	return m
 }
 
-// PositionToProto is a position as it stands in cursors and in the metadata, which both say elsewhere which topic it is of.
+// PositionToProto converts p to the form used in cursors and metadata, which store the topic separately.
 func PositionToProto(p Position) *intrav1.CursorPosition {
 	return &intrav1.CursorPosition{
 		Timeline: uint64(p.Range.Timeline), RangeSeq: p.Range.Seq, Prefix: p.Slice.Prefix, Depth: uint32(p.Slice.Depth), Offset: uint64(p.Offset),
 	}
 }
 
-// PositionFromProto reads what PositionToProto wrote; false: it is none.
+// PositionFromProto is the inverse of PositionToProto. It returns false if the slice is invalid.
 func PositionFromProto(p *intrav1.CursorPosition, topic storage.TopicUID) (Position, bool) {
 	out := Position{
 		Range:  storage.RangeID{Topic: topic, Timeline: storage.Timeline(p.GetTimeline()), Seq: p.GetRangeSeq()},
@@ -72,29 +71,28 @@ func decode(token string, version byte, m proto.Message) error {
 	}
 	b, err := base64.RawURLEncoding.DecodeString(token)
 	if err != nil || len(b) < 5 {
-		return fmt.Errorf("it is not base64url of a token: %w", ErrMalformed)
+		return fmt.Errorf("not a base64url token: %w", ErrMalformed)
 	}
 	body, sum := b[:len(b)-4], binary.LittleEndian.Uint32(b[len(b)-4:])
 	if crc32.Checksum(body, castagnoli) != sum {
-		return fmt.Errorf("checksum: %w", ErrMalformed)
+		return fmt.Errorf("checksum mismatch: %w", ErrMalformed)
 	}
 	switch body[0] {
 	case version:
 	case memberVersion:
-		return fmt.Errorf("it is that of a consumer group's member, which only Poll and Commit take: %w", ErrMalformed)
+		return fmt.Errorf("only Poll and Commit accept a consumer group member's cursor: %w", ErrMalformed)
 	case tokenVersion:
-		return fmt.Errorf("it is not that of a consumer group's member, which Poll gives: %w", ErrMalformed)
+		return fmt.Errorf("expected a consumer group member's cursor, as returned by Poll: %w", ErrMalformed)
 	default:
 		return fmt.Errorf("version %d: %w", body[0], ErrMalformed)
 	}
 	if err := proto.Unmarshal(body[1:], m); err != nil || len(m.ProtoReflect().GetUnknown()) > 0 {
-		return fmt.Errorf("it does not decode: %w", ErrMalformed)
+		return fmt.Errorf("cannot decode token: %w", ErrMalformed)
 	}
 	return nil
 }
 
-// Parse reads a token of the given topic. What comes is not trusted: its size bounds what is allocated, and the result is a checked frontier.
-// Errors: ErrMalformed; storage.ErrTooLarge.
+// Parse decodes and validates an untrusted token for the given topic. Allocation is bounded by the token's size. Errors: ErrMalformed, storage.ErrTooLarge.
 func Parse(token string, topic storage.TopicUID) (Frontier, error) {
 	m := new(intrav1.Cursor)
 	if err := decode(token, tokenVersion, m); err != nil {
@@ -109,11 +107,11 @@ func Parse(token string, topic storage.TopicUID) (Frontier, error) {
 
 func fromProto(m *intrav1.Cursor, topic storage.TopicUID) (Frontier, error) {
 	if len(m.GetTopicUid()) != len(topic) {
-		return Frontier{}, fmt.Errorf("it does not decode: %w", ErrMalformed)
+		return Frontier{}, fmt.Errorf("cannot decode token: %w", ErrMalformed)
 	}
 	f := Frontier{Topic: storage.TopicUID(m.GetTopicUid()), Rotation: m.GetRotation()}
 	if f.Topic != topic {
-		return Frontier{}, fmt.Errorf("it is of another topic, or of an earlier one of this name: %w", ErrMalformed)
+		return Frontier{}, fmt.Errorf("token belongs to another topic, or to a deleted topic of the same name: %w", ErrMalformed)
 	}
 	if len(m.GetPositions()) > MaxPositions {
 		return Frontier{}, fmt.Errorf("%d positions: %w", len(m.GetPositions()), ErrMalformed)
@@ -129,19 +127,19 @@ func fromProto(m *intrav1.Cursor, topic storage.TopicUID) (Frontier, error) {
 	return f, nil
 }
 
-// MemberToken is the cursor of a consumer group's member, which has a part of a frontier, in a generation of the group.
+// MemberToken encodes a consumer group member's cursor: its ID, the group's generation and a partial frontier.
 func (f *Frontier) MemberToken(member [16]byte, generation uint64) (string, error) {
 	return encode(memberVersion, &intrav1.MemberCursor{Member: member[:], Generation: generation, At: f.toProto()})
 }
 
-// ParseMember reads what MemberToken wrote. Errors as Parse.
+// ParseMember decodes the output of MemberToken. Errors are those of Parse.
 func ParseMember(token string, topic storage.TopicUID) (f Frontier, member [16]byte, generation uint64, err error) {
 	m := new(intrav1.MemberCursor)
 	if err := decode(token, memberVersion, m); err != nil {
 		return f, member, 0, err
 	}
 	if len(m.GetMember()) != len(member) {
-		return f, member, 0, fmt.Errorf("it does not decode: %w", ErrMalformed)
+		return f, member, 0, fmt.Errorf("cannot decode token: %w", ErrMalformed)
 	}
 	if f, err = fromProto(m.GetAt(), topic); err == nil {
 		err = f.CheckPart()

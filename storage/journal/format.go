@@ -29,14 +29,13 @@ const (
 	// minFileBytes and maxFileBytes bound a file's size, which recovery reads from its header.
 	minFileBytes = 4 * blockSize
 	maxFileBytes = 1 << 30
-	// MaxLiveSegments is how many segments one checkpoint can note.
+	// MaxLiveSegments is the number of segments that fit in one checkpoint.
 	MaxLiveSegments = (maxEntryData - noteHeaderSize) / noteSegmentSize
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// ID is a journal's 128 random bits. It stands in every group and is never told to a client, so that no bytes from outside can
-// be taken for a group.
+// ID is a journal's random 128-bit identifier. Every commit group contains it and clients never see it, so client data cannot be mistaken for a commit group.
 type ID [16]byte
 
 // Kind says what an entry records.
@@ -46,12 +45,12 @@ type Kind uint8
 const (
 	KindOpen       Kind = 1 // Data: the segment's complete header bytes.
 	KindAppend     Kind = 2 // Data: one batch that starts at the segment's end. The only kind that an API client causes.
-	KindRecovered  Kind = 3 // Data: one batch, appended onto a fenced replica by a pass.
+	KindRecovered  Kind = 3 // Data: one batch, appended to a fenced replica by the seal protocol.
 	KindFence      Kind = 4 // No data. After it only KindRecovered extends the segment.
 	KindCut        Kind = 5 // Data: the new end. Written before the file is truncated.
 	KindSealed     Kind = 6 // Data: end and digest. Written after the footer is synced. Ends the replay of this segment.
 	KindDropped    Kind = 7 // No data. Written before the file is removed. Ends the replay of this segment.
-	KindCheckpoint Kind = 8 // Data: a Note.
+	KindCheckpoint Kind = 8 // Data: a Checkpoint.
 )
 
 func (k Kind) valid() bool { return k >= KindOpen && k <= KindCheckpoint }
@@ -65,14 +64,14 @@ func (k Kind) String() string {
 	return names[k]
 }
 
-// SegmentNote is what a checkpoint says of one live segment: what was applied to its file at the instant of the note.
+// SegmentNote is the state of a live segment's file at the time of a checkpoint.
 type SegmentNote struct {
 	ID     storage.SegmentID
 	End    storage.End
 	Pos    int64          // length in bytes of the file's header and batches
 	Digest storage.Digest // over the batches as received
 	Fenced bool
-	// Damaged: the replica knows of damage. It stays so, whatever a later start can read.
+	// Damaged marks a replica as corrupt. It stays set even if the file is readable after a restart.
 	Damaged bool
 }
 
@@ -81,7 +80,7 @@ const (
 	noteDamaged = 2
 )
 
-// Note is a checkpoint: replay begins at group From and skips what Segments hold.
+// Note records where replay starts (commit group From) and the state of the live segments at that point.
 type Note struct {
 	From     uint64
 	Segments []SegmentNote
@@ -102,7 +101,7 @@ func getSegmentID(b []byte) (id storage.SegmentID) {
 	return id
 }
 
-// Encode returns the note as entry data.
+// Encode returns the checkpoint as entry data.
 func (n Note) Encode() []byte {
 	b := make([]byte, noteHeaderSize, noteHeaderSize+len(n.Segments)*noteSegmentSize)
 	binary.LittleEndian.PutUint64(b, n.From)
@@ -193,23 +192,22 @@ func parseFileHeader(b []byte) (id ID, size int64, err error) {
 	if len(b) < fileHeaderSize || binary.LittleEndian.Uint64(b) != fileMagic {
 		return id, 0, fmt.Errorf("not a journal file: %w", storage.ErrCorrupt)
 	}
-	// The CRC comes before the version, so that a flipped bit is called damage: later versions keep magic, version and CRC in place.
+	// Check the CRC first, so that a bit flip is reported as corruption. Later versions keep the magic, version and CRC in place.
 	if binary.LittleEndian.Uint32(b[44:]) != crc32.Checksum(b[:44], castagnoli) {
 		return id, 0, fmt.Errorf("journal file header: CRC: %w", storage.ErrCorrupt)
 	}
 	if v := binary.LittleEndian.Uint16(b[8:]); v > formatVersion {
-		return id, 0, fmt.Errorf("journal format %d, this build knows %d: %w", v, formatVersion, storage.ErrNewerFormat)
+		return id, 0, fmt.Errorf("journal format %d, this build supports %d: %w", v, formatVersion, storage.ErrNewerFormat)
 	}
 	copy(id[:], b[16:])
 	size = int64(binary.LittleEndian.Uint64(b[32:]))
 	if !validFileBytes(size) || binary.LittleEndian.Uint16(b[8:]) == 0 || b[10]|b[11]|b[12]|b[13]|b[14]|b[15]|b[40]|b[41]|b[42]|b[43] != 0 {
-		return ID{}, 0, fmt.Errorf("journal file header: fields do not fit together: %w", storage.ErrCorrupt)
+		return ID{}, 0, fmt.Errorf("journal file header: inconsistent fields: %w", storage.ErrCorrupt)
 	}
 	return id, size, nil
 }
 
-// sealGroup completes the group that b holds (header space, then entries) and returns the length on disk. The bytes from the
-// end of the entries to the end of the last block are cleared: nothing of an earlier use of the buffer reaches the disk.
+// sealGroup writes the header of the commit group in buf and returns its size on disk. It zeroes the padding, so that stale buffer contents never reach the disk.
 func sealGroup(buf []byte, n int, id ID, number uint64, entries int) int {
 	h := buf[:groupHeaderSize]
 	clear(h)
@@ -228,7 +226,7 @@ func sealGroup(buf []byte, n int, id ID, number uint64, entries int) int {
 
 func roundUp(n int) int { return (n + blockSize - 1) / blockSize * blockSize }
 
-// claimedSize is the length on disk that the bytes at b claim for a group that begins there, bounded; blockSize if they claim none.
+// claimedSize returns the unverified on-disk size of the commit group at the start of b, capped at maxGroupBytes, or blockSize if there is no group header.
 func claimedSize(b []byte) int {
 	if len(b) < groupHeaderSize || binary.LittleEndian.Uint64(b) != groupMagic {
 		return blockSize
@@ -285,7 +283,7 @@ func (g parsedGroup) each(fn func(Kind, storage.SegmentID, []byte) error) error 
 	b, n := g.payload, 0
 	for len(b) > 0 {
 		if len(b) < entryHeaderSize {
-			return fmt.Errorf("group %d: entry header cut short: %w", g.number, storage.ErrCorrupt)
+			return fmt.Errorf("group %d: truncated entry header: %w", g.number, storage.ErrCorrupt)
 		}
 		k, size := Kind(b[0]), int(binary.LittleEndian.Uint32(b[4:]))
 		if !k.valid() || size > len(b)-entryHeaderSize {

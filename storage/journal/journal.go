@@ -1,14 +1,10 @@
-// Package journal is the broker's shared write-ahead journal. All open segments append to it; one device barrier makes a group of
-// their entries durable, so a thousand quiet segments cost one barrier.
+// Package journal is the broker's write-ahead log, shared by all open segments. It uses group commit: one barrier (an fsync or a synchronous direct write) makes the entries of many segments durable. In this package, "group" means such a commit group.
 //
-// Goroutines. Append may be called from any goroutine and never does I/O. Run owns the writer, which alone touches the current
-// file, and a goroutine that prepares files ahead; both have left when Run returns. The consumer takes durable groups in order
-// with Next and owns what it takes.
+// Append is safe for concurrent use and does no I/O. Run owns two goroutines: the writer, which alone accesses the current file, and one that preallocates files. A single consumer receives durable groups in order from Next.
 //
-// What survives a crash: every entry whose Done was called with nil, in the order of Append, and possibly some of those that
-// followed in the same group. FORMAT.md in this folder holds the bytes and the numbered steps of recovery.
+// After a crash, the journal holds every entry whose Done was called with nil, in append order, and possibly some later entries. FORMAT.md specifies the layout and the numbered recovery steps.
 //
-// The first failed write or barrier is final: every later Append fails with storage.ErrStorageFailed (INV-D8).
+// The first failed write or barrier is permanent: every later Append fails with storage.ErrStorageFailed (INV-D8).
 package journal
 
 import (
@@ -31,15 +27,13 @@ type Config struct {
 	FileBytes int64
 	// MaxBytes is the space in files at which client appends are refused. A checkpoint is due at half of it. Default 1 GiB.
 	MaxBytes int64
-	// Reserve is how many bytes a file that is made ahead leaves free on the disk. Only the spare file, without which nothing could be fenced or
-	// sealed, may take of them. Default 0.
+	// Reserve is the number of bytes that preallocation leaves free on the disk. Only the spare file, which fencing and sealing depend on, may use them. Default 0.
 	Reserve uint64
 	// MaxPending bounds the bytes that were appended and not yet applied to the segment files (Applied). Default 64 MiB.
 	MaxPending int64
 	// GroupBytes is where a group stops growing; one larger entry makes a group of its own. Default 4 MiB, at most what one file holds.
 	GroupBytes int
-	// IdleClose is how long the writer waits without work until it closes the last group with an empty one, so that later rot in
-	// it shows as damage and not as a torn tail. Default 50 ms.
+	// IdleClose is the idle time after which the writer appends an empty group, so that corruption of the last group can be distinguished from a torn write. Default 50 ms.
 	IdleClose time.Duration
 }
 
@@ -60,7 +54,7 @@ func (c *Config) setDefaults() {
 	}
 }
 
-// Validate reports every fault at once.
+// Validate reports all invalid settings.
 func (c Config) Validate() error {
 	c.setDefaults()
 	var errs []error
@@ -77,23 +71,22 @@ func (c Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Entry is one thing to make durable.
+// Entry is one journal record.
 type Entry struct {
 	Kind    Kind
 	Segment storage.SegmentID
-	// Data is copied by Append. The consumer gets the journal's copy, which is its own until Applied.
+	// Data is copied by Append. The consumer owns the journal's copy until it calls Applied.
 	Data []byte
-	// Done is called once, in order, from the writer: nil after the barrier, storage.ErrStorageFailed if the journal failed (then
-	// whether the entry is durable is not known). It must return at once and may call Append. Nil: nobody waits.
+	// Done, if not nil, is called once by the writer, in append order: with nil after the barrier, or with storage.ErrStorageFailed if durability is unknown. It must not block and may call Append.
 	Done func(error)
 }
 
-// Group is a durable group as the consumer gets it.
+// Group is a durable commit group, as returned by Next.
 type Group struct {
 	Number  uint64
 	Entries []Entry
 	bytes   int64
-	lent    *group // whose buffer holds the entries' data; nil: they have memory of their own
+	lent    *group // owns the entries' buffer; nil if the data was copied
 }
 
 // Stats are counters since Open, and gauges.
@@ -140,7 +133,7 @@ type Journal struct {
 	closed    bool
 	writing   bool
 	prepErr   error
-	named     string // file that has its name and could not be opened yet; the preparer's
+	named     string // renamed but not yet opened; owned by prepareLoop
 	current   *file  // written by the writer only; nil until the first group
 	inUse     []*file
 	free      []*file
@@ -149,7 +142,7 @@ type Journal struct {
 	stats     Stats
 	lastEmpty bool // the newest group is an empty one
 
-	written func(took time.Duration) // see Watch
+	written func(took time.Duration) // see ObserveWrites
 }
 
 // file is one journal file.
@@ -162,9 +155,7 @@ type file struct {
 	last   uint64
 }
 
-// Append queues an entry behind all entries appended before it. It does no I/O. A client append (KindAppend) is refused with
-// storage.ErrOverloaded or storage.ErrDiskFull when the journal is at its bounds; all other kinds have a spare file. On error the
-// entry was not queued and never will be durable.
+// Append queues an entry after all earlier ones. It does no I/O. When the journal is full, a client append (KindAppend) fails with storage.ErrOverloaded or storage.ErrDiskFull; other kinds may use the spare file. On error the entry was not queued.
 func (j *Journal) Append(e Entry) error {
 	if len(e.Data) > maxEntryData {
 		return fmt.Errorf("journal entry of %d bytes, limit %d: %w", len(e.Data), maxEntryData, storage.ErrTooLarge)
@@ -213,7 +204,7 @@ func (j *Journal) Append(e Entry) error {
 	return nil
 }
 
-// fillable is the group at the tail of the queue if it can take need more bytes.
+// fillable returns the last queued group if it has room for need more bytes, or nil.
 func (j *Journal) fillable(need int) *group {
 	if len(j.queue) == 0 {
 		return nil
@@ -225,9 +216,7 @@ func (j *Journal) fillable(need int) *group {
 	return g
 }
 
-// fits reports whether the queued groups, with the tail group (or a new one) grown to size, have room in files that exist, and leave what
-// an entry of this kind must leave to others. A client append leaves a whole file free, so that fences, seals and drops find room at the
-// cap; those leave a quarter of a file, so that the checkpoint, which alone makes room again, always does. Called with mu held.
+// fits reports whether the queued groups fit in the existing files once tail (or a new group) grows to size. Client appends must leave a whole file for fences, seals and drops. Those must leave a quarter of a file for a checkpoint, which is the only way to free space. Called with mu held.
 func (j *Journal) fits(tail *group, size int, kind Kind) bool {
 	room := int64(0)
 	if j.current != nil {
@@ -242,7 +231,7 @@ func (j *Journal) fits(tail *group, size int, kind Kind) bool {
 			files = 0 // at the cap: what is left of the current file, and no more
 		}
 	}
-	take := func(n int64) bool { // exactly as place does it
+	take := func(n int64) bool { // mirrors reserveBlocks
 		if n > room {
 			if files--; files < 0 {
 				return false
@@ -295,8 +284,7 @@ func (j *Journal) signal(c chan struct{}) {
 	}
 }
 
-// Run writes groups until ctx ends, then what is still queued, and returns when nothing of the journal runs any more. It returns
-// the storage failure, if there was one.
+// Run writes groups until ctx is done, flushes the queue, and waits for its goroutines. It returns the storage failure, if any.
 func (j *Journal) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -343,7 +331,7 @@ func (j *Journal) drain() error {
 	return err
 }
 
-// Watch has written told how long the disk took to have each group. Before Run; written is called by the writer and must return at once.
+// Watch registers a callback for each group's write latency. Call it before Run. The callback runs on the writer and must not block.
 func (j *Journal) Watch(written func(took time.Duration)) { j.written = written }
 
 // WriteGroup writes the oldest waiting group, waits for its barrier, calls its Done functions and hands it to the consumer. It
@@ -386,14 +374,13 @@ func (j *Journal) WriteGroup() (bool, error) {
 		j.lent++
 	}
 	j.mu.Unlock()
-	g.done(nil) // before the consumer gets the entries: from then on they are its own
+	g.done(nil) // before the consumer takes ownership of the entries
 	j.hand(g, number, lend)
 	j.signal(j.ready)
 	return true, nil
 }
 
-// CloseGroup writes an empty group behind the last one unless that is empty already: from then on a group that does not verify has
-// a verified successor, and counts as damage.
+// CloseGroup writes an empty group unless the last group is already empty. The previous group then has a valid successor, so recovery reports damage to it as corruption, not as a torn write.
 func (j *Journal) CloseGroup() error {
 	j.mu.Lock()
 	if j.lastEmpty || j.seq == 0 || j.failed != nil || !j.fits(nil, blockSize, KindFence) {
@@ -406,8 +393,7 @@ func (j *Journal) CloseGroup() error {
 	return err
 }
 
-// place makes current the file that the next group of size bytes goes to, and takes the blocks for it: Append must not count on them
-// while they are being written. Called with mu held.
+// place reserves size bytes for the next group, switching files if needed, so that Append does not count them as free during the write. Called with mu held.
 func (j *Journal) place(size int64) (pos int64, err error) {
 	if j.current == nil || j.current.pos+size > j.cfg.FileBytes {
 		if len(j.free) == 0 {
@@ -436,7 +422,7 @@ func (j *Journal) write(f *file, b []byte, pos int64) error {
 	return nil
 }
 
-// note records a written group in its file. Called with mu held.
+// note updates the file's group numbers and the statistics. Called with mu held.
 func (j *Journal) note(f *file, number uint64, size, entries int) {
 	f.last = number
 	if f.first == 0 {
@@ -448,8 +434,7 @@ func (j *Journal) note(f *file, number uint64, size, entries int) {
 	j.stats.Bytes += uint64(size)
 }
 
-// fail makes err final, or the failure that there is already. The group that was being written (nil for none) and everything queued get
-// it: none of it is known to be durable, and nothing will be tried again.
+// fail marks the journal as permanently failed, keeping the first error. It fails g, if not nil, and all queued groups. Nothing is retried.
 func (j *Journal) fail(err error, g *group) error {
 	j.mu.Lock()
 	if j.failed == nil {
@@ -478,7 +463,7 @@ func (g *group) done(err error) {
 	}
 }
 
-// hand gives the consumer a durable group: its entries' data is what was written, in the group's buffer or in a copy.
+// hand passes a durable group to the consumer, lending it the write buffer or a copy.
 func (j *Journal) hand(g *group, number uint64, lend bool) {
 	out := Group{Number: number, Entries: g.entries, bytes: g.bytes}
 	data := g.buf[:g.n]
@@ -503,8 +488,7 @@ func (j *Journal) hand(g *group, number uint64, lend bool) {
 	}
 }
 
-// keep makes a group's buffer ready for another one: a few are kept, so that one fills while one is written and others are with the consumer.
-// Called with mu held.
+// keep keeps a group's buffer for reuse. Several are kept, so that filling, writing and consuming can overlap. Called with mu held.
 func (j *Journal) keep(g *group) {
 	g.n, g.bytes = groupHeaderSize, 0
 	if len(j.spare) < maxLent+1 && len(g.buf) <= roundUp(j.cfg.GroupBytes) {
@@ -542,7 +526,7 @@ func (j *Journal) TryNext() (Group, bool, error) {
 	return Group{}, false, j.failed
 }
 
-// Applied says that the consumer is done with a group, and reads nothing of its data any more. Once a group.
+// Applied releases a group whose data the consumer no longer needs. Call it once per group.
 func (j *Journal) Applied(g Group) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -553,8 +537,7 @@ func (j *Journal) Applied(g Group) {
 	}
 }
 
-// checkpointFiles is how many full files make a checkpoint due, if that is less than half the cap: the fewer files go round, the sooner new ones,
-// which must be written in full before they are of use, are needed no more.
+// checkpointFiles is the number of files in use that triggers a checkpoint, if less than half the cap. Recycling a small set avoids zero-filling new files.
 const checkpointFiles = 3
 
 // CheckpointDue reports whether half the cap is in use, or a few files, or whether the disk has no room for another one.
@@ -564,12 +547,12 @@ func (j *Journal) CheckpointDue() bool {
 	return j.prepErr != nil && len(j.inUse) > 1 || j.usedBytes() >= min(j.cfg.MaxBytes/2, checkpointFiles*j.cfg.FileBytes)
 }
 
-// MaxNoted is how many live segments a checkpoint of this journal can note.
+// MaxNoted returns the number of live segments that fit in a checkpoint of this journal.
 func (j *Journal) MaxNoted() int {
 	return min(MaxLiveSegments, int((j.cfg.FileBytes-blockSize-groupHeaderSize-entryHeaderSize-noteHeaderSize)/noteSegmentSize))
 }
 
-// Harden makes durable what Open has read, which may live in a cache only. A recovery calls it before it changes anything by what was read.
+// Harden fsyncs the groups that Open read, which may exist only in the page cache. Recovery must call it before acting on them.
 func (j *Journal) Harden() error {
 	j.mu.Lock()
 	files := slices.Clone(j.inUse)
@@ -582,8 +565,7 @@ func (j *Journal) Harden() error {
 	return nil
 }
 
-// Checkpoint queues a note; when it is durable, the files that hold only groups before n.From are recycled and done is called. The
-// caller has synced what the note claims.
+// Checkpoint queues a checkpoint. Once it is durable, files that hold only groups before n.From are recycled and done is called. The caller must have fsynced the state that n describes.
 func (j *Journal) Checkpoint(n Note, done func(error)) error {
 	if most := j.MaxNoted(); len(n.Segments) > most {
 		return fmt.Errorf("checkpoint of %d live segments, limit %d: %w", len(n.Segments), most, storage.ErrTooLarge)
@@ -615,8 +597,7 @@ func (j *Journal) reclaim(from uint64) {
 	j.inUse = keep
 }
 
-// Fail makes an outside failure of the data directory final here too: a segment file that could not be written or synced. The writer
-// then answers what is queued with it.
+// Fail permanently fails the journal because of an external storage error, such as a failed segment write. The writer then fails all queued entries.
 func (j *Journal) Fail(err error) {
 	j.mu.Lock()
 	if j.failed == nil {

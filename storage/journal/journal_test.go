@@ -57,8 +57,7 @@ func put(t testing.TB, j *Journal, k Kind, data []byte) {
 	}
 }
 
-// TestForeignGroupIsNotReplayed: bytes that look like the next group of another journal, as a client might send or an old disk might
-// hold, are no group of this one.
+// A valid group of another journal, as a client might send or an old disk might hold, is ignored.
 func TestForeignGroupIsNotReplayed(t *testing.T) {
 	inv.Covers(t, "INV-R10")
 	m := memfs.New(memfs.Options{Direct: true})
@@ -80,7 +79,6 @@ func TestForeignGroupIsNotReplayed(t *testing.T) {
 	must(t, j.Close())
 }
 
-// TestRecycledBytesAreNoEntries goes round the files several times: what an earlier use left behind the newest group is never replayed.
 func TestRecycledBytesAreNoEntries(t *testing.T) {
 	inv.Covers(t, "INV-R10", "INV-D13")
 	m := memfs.New(memfs.Options{Direct: true})
@@ -118,8 +116,7 @@ func TestRecycledBytesAreNoEntries(t *testing.T) {
 	must(t, j.Close())
 }
 
-// TestDataIsTheJournalsOwn: the caller may use its memory again at once, and a group that the consumer holds stays as it was written, however many
-// follow it.
+// The caller may reuse its buffer immediately, and later writes do not change a group that the consumer holds.
 func TestDataIsTheJournalsOwn(t *testing.T) {
 	m := memfs.New(memfs.Options{Direct: true})
 	j, _ := openJournal(t, m)
@@ -166,7 +163,6 @@ func TestDataIsTheJournalsOwn(t *testing.T) {
 	must(t, j.Close())
 }
 
-// TestFilesAreRecycledOnlyBehindTheNote: a checkpoint that is queued and not durable frees nothing.
 func TestFilesAreRecycledOnlyBehindTheNote(t *testing.T) {
 	inv.Covers(t, "INV-R10", "INV-D14")
 	m := memfs.New(memfs.Options{Direct: true})
@@ -225,7 +221,6 @@ func TestRoomCountsWhatIsBeingWritten(t *testing.T) {
 	must(t, j.Close())
 }
 
-// TestOutsideFailureAnswersTheQueue: who waits for a group is told when a segment file fails.
 func TestOutsideFailureAnswersTheQueue(t *testing.T) {
 	inv.Covers(t, "INV-D8")
 	j, _ := openJournal(t, memfs.New(memfs.Options{Direct: true}))
@@ -241,7 +236,7 @@ func TestOutsideFailureAnswersTheQueue(t *testing.T) {
 	must(t, j.Close())
 }
 
-// TestRunEndsWithTheFailure: Run must not wait for its context, or nobody learns of the failure.
+// Run must not wait for its context, or the failure goes unnoticed.
 func TestRunEndsWithTheFailure(t *testing.T) {
 	fs := faultfs.New(memfs.New(memfs.Options{Direct: true}))
 	j, _ := openJournal(t, fs)
@@ -347,7 +342,7 @@ func sampleJournal(t testing.TB) []byte {
 	return b
 }
 
-// TestFrozenFile holds format version 1 for ever: the file decodes to these values, and the same entries give the same bytes.
+// The version 1 golden file decodes to these entries, and they encode to the same bytes.
 func TestFrozenFile(t *testing.T) {
 	text, err := os.ReadFile("testdata/journal-v1.hex")
 	must(t, err)

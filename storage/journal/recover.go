@@ -17,12 +17,11 @@ import (
 const (
 	fileSuffix = ".wal"
 	tempSuffix = ".tmp"
-	// aheadFiles is how many free files the preparer keeps while the cap allows: the spare one, and two to run into.
+	// aheadFiles is the number of free files to keep, within the cap: the spare and two for upcoming writes.
 	aheadFiles = 3
 )
 
-// DamageError says that a group which must be there does not verify although a later one does: it was acknowledged and has
-// rotted. Nothing was changed. errors.Is(err, storage.ErrCorrupt).
+// DamageError reports an invalid commit group that is followed by a valid one, which means that acknowledged data is corrupt. Nothing was changed. It matches storage.ErrCorrupt.
 type DamageError struct {
 	Missing uint64 // the first group that does not verify
 	Newest  uint64 // the newest group that does
@@ -37,7 +36,7 @@ func (e *DamageError) Unwrap() error { return storage.ErrCorrupt }
 
 // Recovered is what Open found. Replay may be called any number of times until the first WriteGroup.
 type Recovered struct {
-	Note  Note   // of the newest checkpoint; From is 1 and nothing is noted in a new journal
+	Note  Note   // the latest; in a new journal it is empty and From is 1
 	First uint64 // first group to replay
 	Last  uint64 // last one; Last < First: nothing to replay
 
@@ -76,7 +75,7 @@ func (j *Journal) open(mustExist bool) (*Recovered, error) {
 		return nil, err
 	}
 	if len(names) == 0 && mustExist {
-		return nil, fmt.Errorf("journal %s is missing, though this folder has had one: %w", j.dir, storage.ErrCorrupt)
+		return nil, fmt.Errorf("journal %s is missing from an initialized data directory: %w", j.dir, storage.ErrCorrupt)
 	}
 	// Steps 1 to 4 come before anything is changed.
 	r, err := j.read(names, func(name string) (vfs.File, bool, error) { return j.fs.OpenDirect(name) })
@@ -87,7 +86,7 @@ func (j *Journal) open(mustExist bool) (*Recovered, error) {
 	j.cfg.MaxBytes = max(j.cfg.MaxBytes, 4*r.fileBytes)
 	j.cfg.GroupBytes = int(min(int64(j.cfg.GroupBytes), r.fileBytes-blockSize))
 	if err := j.fs.MkdirAll(j.dir); err != nil {
-		return nil, fmt.Errorf("make %s: %w", j.dir, err)
+		return nil, fmt.Errorf("create %s: %w", j.dir, err)
 	}
 	if err := j.fs.SyncDir(path.Dir(j.dir)); err != nil {
 		return nil, fmt.Errorf("sync parent of %s: %w", j.dir, err)
@@ -101,7 +100,7 @@ func (j *Journal) open(mustExist bool) (*Recovered, error) {
 		err := j.addFile()
 		if errors.Is(err, vfs.ErrNoSpace) && len(names) > 0 {
 			j.prepErr = fmt.Errorf("no room for another journal file: %w", storage.ErrDiskFull)
-			break // what has been kept free for a checkpoint lets recovery end all the same
+			break // the space reserved for a checkpoint is enough to finish recovery
 		}
 		if err != nil {
 			return nil, err
@@ -138,7 +137,7 @@ func (j *Journal) list() (names, temps []string, err error) {
 			if err != nil {
 				return nil, nil, fmt.Errorf("journal file name %q: %w", e.Name, storage.ErrCorrupt)
 			}
-			// Files are numbered without a gap and never removed: a missing number is a file that somebody else removed.
+			// Files are numbered consecutively and never removed, so a gap means external deletion.
 			if n != uint64(j.fileSeq)+1 {
 				return nil, nil, fmt.Errorf("journal file %08d%s is missing: %w", j.fileSeq+1, fileSuffix, storage.ErrCorrupt)
 			}
@@ -161,7 +160,7 @@ func (j *Journal) openFiles(r *Recovered, names []string, open func(name string)
 		j.stats.Direct = direct
 		jf := &file{name: name, f: f, direct: direct, pos: blockSize}
 		files = append(files, jf)
-		j.inUse = append(j.inUse, jf) // so that Close finds it; sortOut puts it where it belongs
+		j.inUse = append(j.inUse, jf) // so that Close finds it; classifyFiles reassigns it
 		head := vfs.AlignedBuffer(blockSize)
 		if _, err := f.ReadAt(head, 0); err != nil && !errors.Is(err, io.EOF) {
 			return nil, fmt.Errorf("read %s: %w", name, err)
@@ -174,7 +173,7 @@ func (j *Journal) openFiles(r *Recovered, names []string, open func(name string)
 			r.id, r.fileBytes = id, size
 		}
 		if id != r.id || size != r.fileBytes {
-			return nil, fmt.Errorf("%s belongs to another journal than %s: %w", name, names[0], storage.ErrCorrupt)
+			return nil, fmt.Errorf("%s and %s belong to different journals: %w", name, names[0], storage.ErrCorrupt)
 		}
 		if got, err := f.Size(); err != nil || got != size {
 			return nil, fmt.Errorf("%s has %d bytes, its header says %d: %w", name, got, size, errors.Join(err, storage.ErrCorrupt))
@@ -233,7 +232,7 @@ type window struct {
 	n   int
 }
 
-// group returns the bytes at pos, as many as the group claims that begins there, if the file has them.
+// group returns the bytes at pos, including the whole group that starts there if the file is long enough.
 func (w *window) group(pos int64) ([]byte, error) {
 	b, err := w.at(pos, blockSize)
 	if err != nil {
@@ -258,7 +257,7 @@ func (w *window) at(pos int64, n int) ([]byte, error) {
 	return w.buf[:got], nil
 }
 
-// takeNote takes the checkpoint of a group, if there is one in it.
+// takeNote adopts the checkpoint in g, if there is one.
 func (r *Recovered) takeNote(g parsedGroup, noteAt *uint64) error {
 	return g.each(func(k Kind, _ storage.SegmentID, data []byte) error {
 		if k != KindCheckpoint {
@@ -276,8 +275,7 @@ func (r *Recovered) takeNote(g parsedGroup, noteAt *uint64) error {
 	})
 }
 
-// sortOut divides the files into those that hold groups to replay and free ones, and sets where the writer goes on: behind the last group,
-// in the same file (step 5).
+// sortOut separates files with groups to replay from free files, and positions the writer after the last group.
 func (j *Journal) sortOut(r *Recovered, files []*file) {
 	j.inUse, j.free, j.current = nil, nil, nil
 	for n := r.First; n <= r.Last; n++ {
@@ -358,7 +356,7 @@ func (r *Recovered) Replay(fn func(group uint64, k Kind, id storage.SegmentID, d
 // ID is the journal's random id.
 func (j *Journal) ID() ID { return j.id }
 
-// prepare keeps files ahead of the writer until ctx ends.
+// prepare preallocates files until ctx is done.
 func (j *Journal) prepare(ctx context.Context) {
 	for {
 		for ctx.Err() == nil && j.Prepare() {
@@ -400,14 +398,14 @@ func (j *Journal) Prepare() bool {
 	case err == nil:
 		j.prepErr = nil
 	case exhausted: // tried again with the next entry that finds no room
-		j.prepErr = fmt.Errorf("no other journal file: %w", err)
+		j.prepErr = fmt.Errorf("cannot add a journal file: %w", err)
 	default:
 		j.prepErr = fmt.Errorf("no room for another journal file: %w", storage.ErrDiskFull)
 	}
 	return err == nil
 }
 
-// leavesReserve reports whether one more file leaves the reserve free. Where the free space cannot be told, the file is tried.
+// leavesReserve reports whether one more file leaves the reserve free. It returns true if free space is unknown.
 func (j *Journal) leavesReserve() bool {
 	if j.cfg.Reserve == 0 {
 		return true
@@ -419,13 +417,12 @@ func (j *Journal) leavesReserve() bool {
 // addFile writes a new file in full, makes it and its name durable, and adds it to the free ones. A failure leaves nothing that
 // recovery could take for a journal file. A full disk is not final: no entry was in it.
 func (j *Journal) addFile() (err error) {
-	// One at a time: Open, and then the preparer. A number is taken by the rename, so that a failure before it leaves no gap. One after it that passes, as a
-	// lack of descriptors, leaves the rest to the next call.
+	// Calls are sequential: first Open, then prepareLoop. The rename consumes the file number, so an earlier failure leaves no gap. After a transient later failure, such as EMFILE, the next call finishes the job.
 	name := j.named
 	if name == "" {
 		name = fmt.Sprintf("%08d%s", j.fileSeq+1, fileSuffix)
 		temp := path.Join(j.dir, name+tempSuffix)
-		if err := ignoreMissing(j.fs.Remove(temp)); err != nil { // of a call that could not even clear up
+		if err := ignoreMissing(j.fs.Remove(temp)); err != nil { // left by a call whose cleanup failed
 			return fmt.Errorf("prepare %s: %w", name, err)
 		}
 		if err := j.fill(temp); err != nil {
@@ -491,5 +488,5 @@ func (j *Journal) fill(name string) (err error) {
 	return f.Sync()
 }
 
-// fillStep is how much of a new file is written before it is synced: barriers of the groups wait behind no more than that.
+// fillStep is the fsync interval, in bytes, while filling a new file. It bounds the delay for concurrent group commits.
 const fillStep = 4 << 20

@@ -41,17 +41,16 @@ func (t *Table) Encode(of storage.Slice) ([]byte, error) {
 	}
 	var b batch.Builder
 	if err := b.Add(&batch.Record{Value: value}, of.First()); err != nil {
-		return nil, fmt.Errorf("encode table of producers: %w", err)
+		return nil, fmt.Errorf("encode producer table: %w", err)
 	}
 	out, err := b.Build(nil, batch.Options{Kind: batch.KindControl, Codec: batch.CodecS2, Slice: of})
 	if err != nil {
-		return nil, fmt.Errorf("encode table of producers: %w", err)
+		return nil, fmt.Errorf("encode producer table: %w", err)
 	}
 	return out, nil
 }
 
-// Read takes in a batch that is in a range: what it says of its producer, or the table that it holds, which takes the place of all that was read before. Control
-// batches of other kinds say nothing. whole reports whether it was a table. Errors: storage.ErrNewerFormat, storage.ErrInvalid, and those of a batch that does not decode.
+// Read updates the table from a stored batch. A data batch updates its producer's marks. A table snapshot replaces the table and sets whole. Other control batches are ignored. Errors: storage.ErrNewerFormat, storage.ErrInvalid, and batch decoding errors.
 func (t *Table) Read(of storage.RangeID, h *batch.Header, raw []byte) (whole bool, err error) {
 	if h.Kind != batch.KindControl {
 		t.Note(of, h)
@@ -59,20 +58,20 @@ func (t *Table) Read(of storage.RangeID, h *batch.Header, raw []byte) (whole boo
 	}
 	var d batch.Decoder
 	if _, err := d.Open(raw); err != nil {
-		return false, fmt.Errorf("read table of producers: %w", err)
+		return false, fmt.Errorf("read producer table: %w", err)
 	}
 	var r batch.Record
 	if !d.Next(&r) {
-		return false, fmt.Errorf("read table of producers: %w", d.Err())
+		return false, fmt.Errorf("read producer table: %w", d.Err())
 	}
 	value, ok := bytes.CutPrefix(r.Value, []byte(magic))
 	switch {
 	case !ok:
 		return false, nil
 	case len(value) == 0 || value[0] == 0 || value[0] == version && len(value)%markBytes != 1 || len(value) > 1+Max*markBytes:
-		return false, fmt.Errorf("table of producers in %d bytes: %w", len(value), storage.ErrInvalid)
+		return false, fmt.Errorf("producer table of %d bytes: %w", len(value), storage.ErrInvalid)
 	case value[0] > version:
-		return false, fmt.Errorf("table of producers, version %d, this build knows %d: %w", value[0], version, storage.ErrNewerFormat)
+		return false, fmt.Errorf("producer table version %d, this build supports %d: %w", value[0], version, storage.ErrNewerFormat)
 	}
 	next := NewTable()
 	for b := value[1:]; len(b) > 0; b = b[markBytes:] {
@@ -83,7 +82,7 @@ func (t *Table) Read(of storage.RangeID, h *batch.Header, raw []byte) (whole boo
 		}}
 		id := storage.ProducerID(b[:16])
 		if !m.Slice.Valid() || id.IsZero() || m.Last > storage.MaxOffset {
-			return false, fmt.Errorf("table of producers: mark %+v of %s: %w", m, id, storage.ErrInvalid)
+			return false, fmt.Errorf("producer table: mark %+v of %s: %w", m, id, storage.ErrInvalid)
 		}
 		next.put(id, m)
 	}

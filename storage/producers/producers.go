@@ -1,10 +1,8 @@
-// Package producers decides whether a batch is in the log already. A Table holds the newest batch of each producer that has written to a range, for the slices of
-// the keyspace that it was for. Only the batches decide what stands in it: who reads the same ones has the same table.
+// Package producers deduplicates batches from idempotent producers. A Table records each producer's latest batch in a range, per keyspace slice. It depends only on the batches, so replaying the same log yields the same table.
 //
-// A primary writes its table as a control batch in front of the first data of a segment (Encode), so that the next one need not read further back. The FORMAT.md of
-// package batch has the layout.
+// A primary writes a snapshot of its table as a control batch before a segment's first data (Encode), so that the next primary need not read further back. The layout is in package batch's FORMAT.md.
 //
-// Nothing here does I/O. A Table belongs to one goroutine at a time.
+// The package does no I/O. A Table is not safe for concurrent use.
 package producers
 
 import (
@@ -14,20 +12,19 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// Max is how many marks a table holds: one for each producer, and more for those whose batches were cut, until they write again. Who was silent longest goes first.
+// Max is the capacity of a table, in marks. A producer has one mark, or several if its latest batch was split. The least recently active producer is evicted first.
 const Max = 16384
 
-// maxOf is how many marks a single producer may have: more than a topic has ranges over which a batch of it can lie. Its oldest go first.
+// maxOf is enough for a batch that spans all ranges of a topic. The oldest marks are evicted first.
 const maxOf = 4096
 
-// Of those who were silent for an hour, a range that begins anew takes over the newest few only: else that of a quiet topic would soon write more about producers than
-// from them. Some stay whatever the time is, for clocks may be set.
+// Join drops producers that were idle for an hour; otherwise snapshots would outweigh the data of a quiet topic. The newest marks are always kept, because clocks can jump.
 const (
 	silentFor = storage.Time(3600e9)
 	atLeast   = 1024
 )
 
-// Place is where a batch lies.
+// Place is where a batch is stored.
 type Place struct {
 	Range storage.RangeID
 	// Last is the offset of its last record.
@@ -35,9 +32,9 @@ type Place struct {
 	AppendTime storage.Time
 }
 
-// Mark says that all records of one batch that belong into a slice are in the log.
+// Mark records that all of a batch's records in one slice are in the log.
 type Mark struct {
-	// Fence: only the epoch counts. The producer has written in it to a range that this one has followed, and nothing to these keys.
+	// Fence is set if only Epoch is meaningful: the producer wrote to an ancestor range in that epoch, but not to these keys.
 	Fence    bool
 	Slice    storage.Slice
 	Epoch    uint32
@@ -45,23 +42,23 @@ type Mark struct {
 	Place
 }
 
-// Verdict is what a table says of a batch.
+// Verdict is the result of a duplicate check.
 type Verdict int
 
 const (
-	// New: it is to be appended.
+	// New means that the batch should be appended.
 	New Verdict = iota
-	// Duplicate: all of it is in the log, at one place.
+	// Duplicate means that the whole batch is in the log, at one location.
 	Duplicate
-	// Stale: its producer has written a newer batch.
+	// Stale means that the producer has written a newer batch.
 	Stale
-	// Fenced: its producer has written in a newer epoch.
+	// Fenced means that the producer has written in a newer epoch.
 	Fenced
-	// Partly: a part of it may be in the log, and another not, or elsewhere. It is to be cut in two, each of which has a verdict of its own: see Halves.
+	// Partly means that part of the batch may be in the log while the rest is missing or elsewhere. Split it with Halves and classify each part.
 	Partly
 )
 
-// Table is what is known of the producers of one range. The zero value is empty and not ready: use NewTable or Join.
+// Table is the deduplication state of one range. Create it with NewTable or Join.
 type Table struct {
 	of             map[storage.ProducerID]*stream
 	marks          int
@@ -81,7 +78,7 @@ func NewTable() *Table { return &Table{of: map[storage.ProducerID]*stream{}} }
 // Len is the number of marks.
 func (t *Table) Len() int { return t.marks }
 
-// Judge says what is to be done with a batch that lies in the table's range. at is where the original of a Duplicate lies. A batch without a producer id is New.
+// Judge checks a batch for the table's range against its producer's marks. For a Duplicate, at is the original's location. A batch without a producer ID is New.
 func (t *Table) Judge(h *batch.Header) (v Verdict, at Place) {
 	s := t.of[h.Producer]
 	if s == nil || h.Producer.IsZero() || s.marks[0].Epoch < h.Epoch {
@@ -93,7 +90,7 @@ func (t *Table) Judge(h *batch.Header) (v Verdict, at Place) {
 	for i := range s.marks {
 		m := &s.marks[i]
 		if m.Fence || m.Slice.First() > h.Highest || m.Slice.Last() < h.Lowest {
-			continue // of the batch's keys, none was judged by it
+			continue // the mark covers none of the batch's keys
 		}
 		switch {
 		case m.Sequence > h.Sequence:
@@ -108,8 +105,7 @@ func (t *Table) Judge(h *batch.Header) (v Verdict, at Place) {
 	return v, at
 }
 
-// Note takes in a batch that was appended to a range: its header as stamped. The table keeps the slice that the batch was cut for: what else of it belongs into the
-// range may be missing.
+// Note adds the stamped header of an appended batch. The mark covers only the slice that the batch was split for, because other parts may be missing from the range.
 func (t *Table) Note(of storage.RangeID, h *batch.Header) {
 	if h.Kind != batch.KindData || h.Producer.IsZero() {
 		return
@@ -129,10 +125,10 @@ func (t *Table) put(id storage.ProducerID, m Mark) {
 	}
 	t.link(s)
 	if len(s.marks) > 0 && (s.marks[0].Epoch > m.Epoch || s.marks[0].Epoch == m.Epoch && m.Fence) {
-		return // of an epoch that has ended, or says nothing more
+		return // an old epoch, or a redundant fence
 	}
 	t.marks -= len(s.marks)
-	// A newer batch for the same keys says all that the older one did.
+	// A newer batch for the same keys supersedes the older one.
 	s.marks = slices.DeleteFunc(s.marks, func(o Mark) bool {
 		return o.Epoch < m.Epoch || o.Fence || m.Slice.Covers(o.Slice) && o.Sequence <= m.Sequence
 	})
@@ -171,7 +167,7 @@ func (t *Table) unlink(s *stream) {
 	}
 }
 
-// Join returns the table with which a range of this slice begins that follows others, or goes on: what theirs say of its keys. They stay as they are.
+// Join builds the initial table for a range with the given slice, from the tables of its parents or previous segment. The inputs are unchanged.
 func Join(of storage.Slice, tables ...*Table) *Table {
 	type entry struct {
 		id storage.ProducerID
@@ -183,10 +179,10 @@ func Join(of storage.Slice, tables ...*Table) *Table {
 			for _, m := range s.marks {
 				m.Fence = m.Fence || !m.Slice.Meets(of)
 				if m.Fence && m.Epoch == 0 {
-					continue // there is no older one
+					continue // there is no older epoch to fence
 				}
 				if m.Fence || m.Slice.Covers(of) {
-					m.Slice = of // else no batch of this range would ever take its place
+					m.Slice = of // otherwise no batch of this range could supersede it
 				}
 				all = append(all, entry{s.id, m})
 			}
@@ -208,7 +204,7 @@ func Join(of storage.Slice, tables ...*Table) *Table {
 	return out
 }
 
-// Halves are the slices at whose border a batch is cut that Judge called Partly. Each has some of its records.
+// Halves returns the two slices into which to split a PartialDuplicate batch. Each contains some of its records.
 func Halves(h *batch.Header) (low, high storage.Slice) {
 	s := storage.Slice{}
 	for s.Depth < storage.MaxDepth-1 {

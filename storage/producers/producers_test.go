@@ -53,7 +53,7 @@ func decoded(t *testing.T, from *Table, of storage.Slice) *Table {
 	return out
 }
 
-// TestSilentProducersGoFirst: a full table forgets who was silent longest, fits a control batch, and is read as it was written.
+// A full table also fits in a control batch and round-trips.
 func TestSilentProducersGoFirst(t *testing.T) {
 	table := NewTable()
 	for i := range uint64(Max) {
@@ -81,7 +81,7 @@ func TestSilentProducersGoFirst(t *testing.T) {
 	}
 }
 
-// TestQuietRangeForgets who wrote long ago: each of its segments begins with the table. A busy one knows them all, and no clock makes it forget the newest.
+// A busy range keeps all producers, and the newest ones survive any clock jump.
 func TestQuietRangeForgets(t *testing.T) {
 	for name, c := range map[string]struct {
 		between time.Duration // two producers
@@ -107,7 +107,7 @@ func TestQuietRangeForgets(t *testing.T) {
 	}
 }
 
-// TestOneProducerOfManySlices: a producer whose batches are each for another slice takes the place of no others, and its newest batches are known.
+// A producer that writes to many slices does not evict others, and keeps its newest marks.
 func TestOneProducerOfManySlices(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	table := NewTable()
@@ -127,7 +127,7 @@ func TestOneProducerOfManySlices(t *testing.T) {
 	}
 }
 
-// TestFrozenTable: what is on disks is read for ever.
+// A released table encoding must stay readable.
 func TestFrozenTable(t *testing.T) {
 	const file = "testdata/table-v1.hex"
 	low, high := storage.Slice{}.Halves()

@@ -23,18 +23,15 @@ const (
 	maxReserve   = 16 << 20
 )
 
-// ErrNoRoom is what AppendInRoom returns where MakeRoom is to be called first.
-var ErrNoRoom = errors.New("no room is reserved for it")
+// ErrNoRoom is returned by AppendInRoom when the caller must call MakeRoom first.
+var ErrNoRoom = errors.New("no space is reserved for the batch")
 
-// Create opens a replica from the complete header bytes that the coordinator made. done is called when the open entry is durable.
-// Creating what is here already with the same header is answered as if it were new; with another header it is storage.ErrConflict.
-// Errors: storage.ErrDiskFull, ErrStorageFailed, ErrSealed, ErrDamaged (a file is in the way that nothing explains), ErrUnavailable (another
-// call is making or removing it), ErrOverloaded, ErrCorrupt (header). On error nothing is left that recovery would take up.
+// Create opens a replica from the coordinator's encoded header. done is called when the open entry is durable. Create is idempotent for the same header; a different header fails with storage.ErrConflict. Other errors: storage.ErrDiskFull, ErrStorageFailed, ErrSealed, ErrDamaged (an unexpected file exists), ErrUnavailable (concurrent create or drop), ErrOverloaded, ErrCorrupt (header). On error, recovery will not see the replica.
 func (s *Store) Create(header []byte, done func(error)) error {
 	if s.diskFull.Load() {
 		return fmt.Errorf("open replica: %w", storage.ErrDiskFull)
 	}
-	if most := s.j.MaxNoted(); s.liveCount() >= most-most/16 { // the rest is for fences of what was never opened here
+	if most := s.j.MaxNoted(); s.liveCount() >= most-most/16 { // leave room for the stubs that Fence creates
 		return fmt.Errorf("open replica: %w", s.tooMany())
 	}
 	return s.create(header, firstReserve, done)
@@ -46,7 +43,7 @@ func (s *Store) create(header []byte, reserve int64, done func(error)) error {
 		return fmt.Errorf("open replica: %w", err)
 	}
 	if n != len(header) {
-		return fmt.Errorf("open replica %s: %d bytes behind the header: %w", h.ID, len(header)-n, storage.ErrInvalid)
+		return fmt.Errorf("open replica %s: %d bytes after the header: %w", h.ID, len(header)-n, storage.ErrInvalid)
 	}
 	if err := s.Failed(); err != nil {
 		return err
@@ -58,7 +55,7 @@ func (s *Store) create(header []byte, reserve int64, done func(error)) error {
 		return fmt.Errorf("open replica %s: %w", h.ID, err)
 	}
 	defer s.giveName(h.ID)
-	if old := s.lookup(h.ID); old != nil { // made since
+	if old := s.lookup(h.ID); old != nil { // created concurrently
 		return old.createAgain(header, done)
 	}
 	raw := append([]byte(nil), header...)
@@ -76,12 +73,12 @@ func (s *Store) create(header []byte, reserve int64, done func(error)) error {
 	return nil
 }
 
-// tooMany says that a checkpoint could not note one more segment.
+// tooMany reports that another segment would not fit in a checkpoint.
 func (s *Store) tooMany() error {
-	return fmt.Errorf("this broker has %d open segments, and can have no more: use fewer topics or ranges, or add brokers: %w", s.liveCount(), storage.ErrOverloaded)
+	return fmt.Errorf("this broker has reached its limit of %d open segments: use fewer topics or ranges, or add brokers: %w", s.liveCount(), storage.ErrOverloaded)
 }
 
-// queueOpen shows the replica and queues its open entry in one step, so that no append can come before it.
+// queueOpen registers the replica and queues its open entry atomically, so that no append can precede it.
 func (s *Store) queueOpen(r *replica, done func(error)) error {
 	s.mu.Lock()
 	if len(s.replicas) >= s.j.MaxNoted() {
@@ -102,7 +99,7 @@ func (s *Store) queueOpen(r *replica, done func(error)) error {
 	return err
 }
 
-// forgetUnopened takes back a replica whose open entry was refused: no entry names it, and the file is one that this call made.
+// forgetUnopened removes a replica whose open entry was rejected. This is safe because no entry refers to it and the caller created its file.
 func (s *Store) forgetUnopened(r *replica) error {
 	return errors.Join(s.retire(r), ignoreMissing(s.fs.Remove(r.name)))
 }
@@ -114,7 +111,7 @@ func ignoreMissing(err error) error {
 	return err
 }
 
-// newReplica is a replica that nothing was appended to. It keeps raw.
+// newReplica returns an empty replica. It retains raw.
 func newReplica(h segment.Header, raw []byte) *replica {
 	t := segment.NewTally(h, len(raw))
 	return &replica{admin: make(chan struct{}, 1), id: h.ID, header: h, raw: raw, name: folder.FileName(h.ID),
@@ -143,7 +140,7 @@ func (r *replica) createAgain(header []byte, done func(error)) error {
 	return nil
 }
 
-// makeFile makes the file with its header, unsynced. Called with the name taken.
+// makeFile creates the file and writes its header, without fsync. Called with the name locked.
 func (s *Store) makeFile(r *replica, reserve int64) error {
 	f, err := s.newFile(r)
 	if err != nil {
@@ -179,8 +176,7 @@ func (s *Store) newFile(r *replica) (vfs.File, error) {
 	return f, s.judge(err)
 }
 
-// reuseFile opens a file that is there already although neither checkpoint nor journal knows it. If it holds no more than a header, it is of
-// an open that failed. Everything else is kept: a sealed segment, also one whose footer has rotted, or a dropped one not removed yet.
+// reuseFile opens an existing file that the journal does not know. It reuses the file only if it holds at most a header, as left by a failed open. Any other file is preserved: it is a sealed segment, possibly with a corrupt footer, or a dropped one awaiting removal.
 func (s *Store) reuseFile(r *replica) (vfs.File, error) {
 	f, err := s.files.Open(s.fs.OpenWrite, r.name)
 	if err != nil {
@@ -201,23 +197,18 @@ func (s *Store) reuseFile(r *replica) (vfs.File, error) {
 	return f, nil
 }
 
-// notLiveFile says why the file of a segment that is not live is no whole sealed one.
+// notLiveFile returns storage.ErrDamaged unless the segment's file opens as a sealed segment.
 func (s *Store) notLiveFile(id storage.SegmentID) error {
 	f, err := reader.Open(s.fs, id)
 	if err != nil {
-		return fmt.Errorf("%w: a file that no open explains is in the way: %w", storage.ErrDamaged, err)
+		return fmt.Errorf("%w: an unexpected segment file already exists: %w", storage.ErrDamaged, err)
 	}
 	return f.File.Close()
 }
 
-// Append queues a stamped batch that begins at first. done is called after the barrier that covers the batch's end, or with
-// storage.ErrStorageFailed, when its fate is not known. A batch that lies wholly below the replica's own end is a replay: it is answered
-// when the end it names is durable. b is copied: the caller may use its memory again once Append has returned. Both CRCs of b are
-// checked here, whoever checked them before: what is counted into the digest was verified as received (INV-S14). done may be called
-// before Append returns, and must return at once.
+// Append queues a stamped batch. done is called once the batch is durable, or with storage.ErrStorageFailed if the outcome is unknown. A batch entirely below the replica's end is a retry, and is acknowledged when its end is durable. b is copied. Both CRCs are always checked, so that the digest covers only verified bytes (INV-S14). done must not block and may be called before Append returns.
 //
-// A returned error means that nothing was queued: storage.ErrGap, ErrFenced, ErrSealed, ErrUnknownSegment, ErrStaleBoot (the replica is of
-// an earlier boot), ErrDamaged, ErrDiskFull, ErrOverloaded, ErrUnavailable (being opened or sealed), ErrStorageFailed, ErrCorrupt, ErrInvalid.
+// A returned error means that nothing was queued: storage.ErrGap, ErrFenced, ErrSealed, ErrUnknownSegment, ErrStaleBoot (opened before a restart), ErrDamaged, ErrDiskFull, ErrOverloaded, ErrUnavailable (being opened or sealed), ErrStorageFailed, ErrCorrupt, ErrInvalid.
 func (s *Store) Append(id storage.SegmentID, h *batch.Header, b []byte, done func(error)) error {
 	return s.extend(id, replication.FromPrimary, h, b, done, s.grow)
 }
@@ -227,12 +218,11 @@ func (s *Store) AppendInRoom(id storage.SegmentID, h *batch.Header, b []byte, do
 	return s.extend(id, replication.FromPrimary, h, b, done, func(*replica, int64) error { return ErrNoRoom })
 }
 
-// MakeRoom reserves device space for n more bytes behind everything that is queued. Who comes next may take it. Errors: storage.ErrDiskFull,
-// ErrOverloaded (the disk takes long, or hangs), ErrStorageFailed, and those of a segment that is not live.
+// MakeRoom preallocates n bytes after the queued data. A concurrent append may use them first. Errors: storage.ErrDiskFull, ErrOverloaded (slow or hung disk), ErrStorageFailed, and those for a segment that is not live.
 func (s *Store) MakeRoom(id storage.SegmentID, n int) error {
 	r, err := s.live(id)
 	if err != nil {
-		return fmt.Errorf("make room: %w", err)
+		return fmt.Errorf("reserve space: %w", err)
 	}
 	r.mu.Lock()
 	need := r.queuedPos + int64(n)
@@ -241,12 +231,12 @@ func (s *Store) MakeRoom(id storage.SegmentID, n int) error {
 		return nil
 	}
 	if err := s.grow(r, need); err != nil {
-		return fmt.Errorf("make room in %s: %w", id, err)
+		return fmt.Errorf("reserve space in %s: %w", id, err)
 	}
 	return nil
 }
 
-// Recovered queues a batch onto a fenced replica, on behalf of a pass. Otherwise as Append.
+// Recovered is Append for a batch that the seal protocol copies to a fenced replica.
 func (s *Store) Recovered(id storage.SegmentID, h *batch.Header, b []byte, done func(error)) error {
 	return s.extend(id, replication.FromPass, h, b, done, s.grow)
 }
@@ -255,7 +245,7 @@ func (s *Store) extend(id storage.SegmentID, from replication.Origin, h *batch.H
 	if err := verified(h, b); err != nil {
 		return fmt.Errorf("append to %s: %w", id, err)
 	}
-	if err := s.Failed(); err != nil { // a replay is not answered either
+	if err := s.Failed(); err != nil { // retries are not acknowledged either
 		return fmt.Errorf("append to %s: %w", id, err)
 	}
 	r, err := s.live(id)
@@ -281,12 +271,12 @@ func (s *Store) extend(id storage.SegmentID, from replication.Origin, h *batch.H
 func verified(h *batch.Header, b []byte) error {
 	got, err := batch.Verify(b)
 	if err == nil && got != *h {
-		err = fmt.Errorf("header is not the batch's own: %w", storage.ErrInvalid)
+		err = fmt.Errorf("header does not match the batch: %w", storage.ErrInvalid)
 	}
 	return err
 }
 
-// tryExtend queues the batch, or answers that the file needs a reservation up to need first.
+// tryExtend queues the batch, or returns the file size that must be preallocated first.
 func (s *Store) tryExtend(r *replica, from replication.Origin, h *batch.Header, b []byte, done func(error)) (need int64, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -319,18 +309,18 @@ func (s *Store) tryExtend(r *replica, from replication.Origin, h *batch.Header, 
 	return 0, nil
 }
 
-// whenDurable calls done once the barrier covers end, at once if it does. Called with mu held.
+// whenDurable calls done once end is durable, immediately if it already is. Called with mu held.
 func (r *replica) whenDurable(end storage.End, done func(error)) {
 	if r.m.Replayed(end) == replication.StepWait {
 		r.waiters = append(r.waiters, waiter{end, done})
 		return
 	}
-	r.mu.Unlock() // done is not ours: no lock is held while it runs
+	r.mu.Unlock() // never hold a lock during a callback
 	done(nil)
 	r.mu.Lock()
 }
 
-// barrier records that everything below end is durable, and wakes who waited for it. Called by the journal's writer, in order.
+// barrier advances the durable end and completes the waiters it covers, or fails them all if err is set. The journal's writer calls it in order.
 func (r *replica) barrier(end storage.End, err error) {
 	r.mu.Lock()
 	if err == nil {
@@ -352,21 +342,21 @@ func (r *replica) barrier(end storage.End, err error) {
 	}
 }
 
-// growth is a reservation that is under way.
+// growth is a preallocation in progress.
 type growth struct {
 	began time.Time
 	done  chan struct{}
 	err   error // once done is closed
 }
 
-// grow has device space reserved up to need, or waits for the reservation that is under way. storage.ErrOverloaded: that has taken RoomPatience by now.
+// grow preallocates up to need, or waits for the preallocation in progress. It returns storage.ErrOverloaded once that has taken ReserveTimeout.
 func (s *Store) grow(r *replica, need int64) error {
 	r.mu.Lock()
 	g := r.growth
 	if g == nil {
 		g = &growth{began: time.Now(), done: make(chan struct{})}
 		r.growth = g
-		go func() { // it outlives the call only where the disk hangs, which nothing ends
+		go func() { // outlives the call only if the disk hangs, which cannot be canceled
 			g.err = s.reserveUpTo(r, need)
 			r.mu.Lock()
 			r.growth = nil
@@ -382,11 +372,11 @@ func (s *Store) grow(r *replica, need int64) error {
 	case <-g.done:
 		return g.err
 	case <-late.C:
-		return fmt.Errorf("the disk has not reserved room for %v: %w", patience, storage.ErrOverloaded)
+		return fmt.Errorf("disk space allocation timed out after %v: %w", patience, storage.ErrOverloaded)
 	}
 }
 
-// reserveUpTo reserves device space up to at least need, in doubling steps, so that a full disk is refused here and never met by a write. One at a time.
+// reserveUpTo preallocates at least need bytes, in doubling steps, so that a full disk fails here and never in a write. Calls must not overlap.
 func (s *Store) reserveUpTo(r *replica, need int64) error {
 	r.ioMu.RLock()
 	defer r.ioMu.RUnlock()
@@ -399,7 +389,7 @@ func (s *Store) reserveUpTo(r *replica, need int64) error {
 	}
 	step := min(max(have, firstReserve), maxReserve)
 	var err error
-	for _, want := range []int64{max(need, have+step), need} { // less may be there still
+	for _, want := range []int64{max(need, have+step), need} { // fall back to the minimum
 		if err = s.allocate(r, have, want); err == nil {
 			r.reserved.Store(want)
 			return nil
@@ -411,8 +401,7 @@ func (s *Store) reserveUpTo(r *replica, need int64) error {
 	return s.judge(err)
 }
 
-// allocate reserves device space for a segment from have up to want. Only a pass, which makes good what was acknowledged, may take of the disk's reserve:
-// looking at the free space once a second is too seldom, as a fast disk takes gigabytes in that time.
+// allocate preallocates the file from have to want. Only the seal protocol, which recovers acknowledged data, may use the disk reserve. Free space is checked on every call, because a fast disk can fill gigabytes between periodic checks.
 func (s *Store) allocate(r *replica, have, want int64) error {
 	r.mu.Lock()
 	client := r.m.State() == replication.StateOpen
@@ -422,7 +411,7 @@ func (s *Store) allocate(r *replica, have, want int64) error {
 		defer s.reserving.Add(-n)
 		if s.reserving.Add(n); !s.leavesReserve() {
 			s.wanting.Store(n)
-			return fmt.Errorf("no more than the reserve is free: %w", vfs.ErrNoSpace)
+			return fmt.Errorf("only the disk reserve is free: %w", vfs.ErrNoSpace)
 		}
 	}
 	return r.file.Allocate(have, want-have)

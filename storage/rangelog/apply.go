@@ -18,12 +18,11 @@ import (
 )
 
 const (
-	// joinBytes is up to how much the applier copies together to save writes.
+	// joinBytes is the maximum size of a coalesced write.
 	joinBytes = 256 << 10
 )
 
-// Run gives durable groups to the segment files, and takes checkpoints, until ctx ends; then it writes what was queued, gives that too,
-// and returns when nothing of the store runs any more. It returns the storage failure, if there was one; reads go on after it.
+// Run applies durable commit groups to the segment files and takes checkpoints until ctx is done. It then flushes the queue and waits for its goroutines. It returns the storage failure, if any; reads remain possible afterwards.
 func (s *Store) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -49,7 +48,7 @@ func (s *Store) Run(ctx context.Context) error {
 	return err
 }
 
-// apply takes durable groups until ctx ends or the journal has failed.
+// apply applies durable commit groups until ctx is done or the journal fails.
 func (s *Store) apply(ctx context.Context, due chan<- struct{}) {
 	for {
 		g, err := s.j.Next(ctx)
@@ -79,7 +78,7 @@ func (s *Store) applyAll() error {
 	}
 }
 
-// ApplyGroup applies one durable group, if there is one, and says so. It is the applier: only Run, or a test in place of Run, calls it.
+// ApplyGroup applies the next durable commit group and reports whether there was one. Only Run, or a test in its place, may call it.
 func (s *Store) ApplyGroup() (bool, error) {
 	g, ok, err := s.j.TryNext()
 	if err != nil || !ok {
@@ -92,7 +91,7 @@ func (s *Store) ApplyGroup() (bool, error) {
 	return true, nil
 }
 
-// give writes one group's appends to their files. Small appends to one file become one write.
+// give applies one commit group to the segment files, coalescing small appends.
 func (s *Store) give(g journal.Group) error {
 	s.applyMu.Lock()
 	defer s.applyMu.Unlock()
@@ -105,10 +104,10 @@ func (s *Store) give(g journal.Group) error {
 		s.news = true
 		r := s.lookup(e.Segment)
 		if r == nil && e.Kind == journal.KindDropped {
-			continue // a sealed segment, or a file that nothing explained
+			continue // a sealed segment or an orphaned file
 		}
 		if r == nil {
-			return fmt.Errorf("journal names segment %s, which is not here: %w", e.Segment, storage.ErrCorrupt)
+			return fmt.Errorf("journal refers to unknown segment %s: %w", e.Segment, storage.ErrCorrupt)
 		}
 		switch e.Kind {
 		case journal.KindAppend, journal.KindRecovered:
@@ -137,7 +136,7 @@ func (s *Store) give(g journal.Group) error {
 	return nil
 }
 
-// applyBatches writes consecutive batches of one replica and shows them to readers. Small ones become one write, large ones are not copied.
+// applyBatches writes consecutive batches of one replica and makes them readable. Small batches are coalesced; large ones are not copied.
 func (s *Store) applyBatches(r *replica, entries []journal.Entry) error {
 	for len(entries) > 0 {
 		n, size := 1, len(entries[0].Data)
@@ -167,7 +166,7 @@ func (s *Store) applyBytes(r *replica, data []byte) error {
 	pos, damaged := r.tally.Pos, r.m.Damaged() // only the applier moves the tally
 	r.mu.Unlock()
 	if damaged != nil {
-		return nil // a cut that could not be carried out came before: the file is kept as it is
+		return nil // an earlier truncation failed; preserve the file
 	}
 	err := s.insist(func() error {
 		_, err := r.file.WriteAt(data, pos)
@@ -199,7 +198,7 @@ func (r *replica) show(data []byte) error {
 	return nil
 }
 
-// applyOther carries out an entry that is no batch.
+// applyOther applies an open, fence, cut, sealed or dropped entry.
 func (s *Store) applyOther(r *replica, e journal.Entry) error {
 	if e.Kind == journal.KindCut {
 		end, err := journal.ParseCut(e.Data)
@@ -222,7 +221,7 @@ func (s *Store) applyOther(r *replica, e journal.Entry) error {
 	return nil
 }
 
-// applyCut truncates the file. Damage below the cut is the replica's, not the directory's: the file is kept as it is then.
+// applyCut truncates the file at end. Corruption below end marks only this replica as damaged and leaves the file unchanged.
 func (s *Store) applyCut(r *replica, end storage.End) error {
 	r.mu.Lock()
 	t := r.cutTo
@@ -239,7 +238,7 @@ func (s *Store) applyCut(r *replica, end storage.End) error {
 	if err == nil {
 		err = s.insist(func() error { return r.cutFile(t) })
 	} else if errors.Is(err, storage.ErrCorrupt) {
-		s.damage(r, fmt.Errorf("cut to %d: %w", end, err))
+		s.damage(r, fmt.Errorf("truncate to %d: %w", end, err))
 		err = nil
 	}
 	if err != nil {
@@ -255,7 +254,7 @@ func (s *Store) applyCut(r *replica, end storage.End) error {
 
 // damage records known damage of a replica.
 func (s *Store) damage(r *replica, err error) {
-	s.log.Error("replica is damaged; it neither votes nor serves", "segment", r.id.String(), "error", err)
+	s.log.Error("replica is damaged; excluding it from reads and seal quorums", "segment", r.id.String(), "error", err)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.m.Damage(err)
@@ -288,12 +287,12 @@ func (r *replica) tallyAt(end storage.End) (segment.Tally, error) {
 	return t, nil
 }
 
-// cutFile truncates the file to what t counts. No reader is under way meanwhile.
+// cutFile truncates the file to t's length, blocking reads meanwhile.
 func (r *replica) cutFile(t *segment.Tally) error {
 	r.ioMu.Lock()
 	defer r.ioMu.Unlock()
 	if err := r.file.Truncate(t.Pos); err != nil {
-		return fmt.Errorf("cut %s: %w", r.name, err)
+		return fmt.Errorf("truncate %s: %w", r.name, err)
 	}
 	r.hints.Forget()
 	r.mu.Lock()
@@ -323,7 +322,7 @@ func (s *Store) checkpointLoop(ctx context.Context, due <-chan struct{}) {
 		done := make(chan error, 1)
 		if ok, err := s.Checkpoint(func(err error) { done <- err }); err != nil {
 			if !errors.Is(err, storage.ErrStorageFailed) && !errors.Is(err, storage.ErrClosed) {
-				s.log.Warn("checkpoint not taken", "error", err)
+				s.log.Warn("checkpoint failed", "error", err)
 			}
 			continue
 		} else if !ok {
@@ -337,14 +336,12 @@ func (s *Store) checkpointLoop(ctx context.Context, due <-chan struct{}) {
 	}
 }
 
-// Checkpoint notes what is applied to the files, syncs it, and queues the note; done is called when the note is durable. It reports
-// false, without calling done, if nothing was applied since the last one or another is under way. Appends go on meanwhile. Errors:
-// storage.ErrStorageFailed, ErrDiskFull and ErrOverloaded (no room for the note: it is tried again later).
+// Checkpoint fsyncs the applied data and queues a checkpoint, without blocking appends. done is called when it is durable. It returns false, without calling done, if nothing changed or another checkpoint is in progress. Errors: storage.ErrStorageFailed; ErrDiskFull and ErrOverloaded if the journal is full, which are retryable.
 func (s *Store) Checkpoint(done func(error)) (bool, error) {
-	if err := s.Failed(); err != nil { // what a failed sync left is never synced again and believed (INV-D8)
+	if err := s.Failed(); err != nil { // an fsync after a failed one cannot be trusted (INV-D8)
 		return false, err
 	}
-	if n, most := s.liveCount(), s.j.MaxNoted(); n > most { // before anything is synced for nothing
+	if n, most := s.liveCount(), s.j.MaxNoted(); n > most { // fail before the expensive fsyncs
 		return false, fmt.Errorf("checkpoint of %d open segments, limit %d: %w", n, most, storage.ErrTooLarge)
 	}
 	if s.checkpointing.Swap(true) {
@@ -388,13 +385,13 @@ func (s *Store) liveCount() int {
 	return len(s.replicas)
 }
 
-// unsynced is what one note has to make durable.
+// unsynced lists the files and directories that a checkpoint must fsync.
 type unsynced struct {
 	files []*replica
 	dirs  []string
 }
 
-// takeNote notes what is applied to the file of every live segment, exactly as it is after group s.applied. work is nil if that is nothing new.
+// takeNote snapshots all live segments as of commit group s.applied. The second result is nil if nothing changed.
 func (s *Store) takeNote() (journal.Note, *unsynced) {
 	s.applyMu.Lock()
 	defer s.applyMu.Unlock()
@@ -427,7 +424,7 @@ func (s *Store) takeNote() (journal.Note, *unsynced) {
 	return note, work
 }
 
-// noteAgain leaves what a note was to make durable to the next one.
+// noteAgain defers the fsyncs of a failed checkpoint to the next one.
 func (s *Store) noteAgain(w *unsynced) {
 	s.applyMu.Lock()
 	defer s.applyMu.Unlock()
@@ -444,13 +441,13 @@ func (s *Store) noteAgain(w *unsynced) {
 	}
 }
 
-// note is what a checkpoint says of the replica now. Called with mu held.
+// note returns the replica's checkpoint entry. Called with mu held.
 func (r *replica) note() journal.SegmentNote {
 	return journal.SegmentNote{ID: r.id, End: r.tally.End, Pos: r.tally.Pos, Digest: r.tally.Digest,
 		Fenced: r.fenceApplied, Damaged: r.m.Damaged() != nil}
 }
 
-// syncWork makes durable what the note claims. Any failure is final: nothing written since the last good sync can be trusted.
+// syncWork fsyncs the files and directories in w. A failed fsync is permanent: nothing written since the last successful one can be trusted.
 func (s *Store) syncWork(w *unsynced) error {
 	if len(w.files)+len(w.dirs) > openfiles.SyncEach {
 		changes := make([]uint64, len(w.files))
@@ -464,7 +461,7 @@ func (s *Store) syncWork(w *unsynced) error {
 			}
 			return nil
 		}
-		if !errors.Is(err, errors.ErrUnsupported) { // then each file tells for itself, and has little left to do
+		if !errors.Is(err, errors.ErrUnsupported) { // if unsupported, the now cheap per-file fsyncs report errors
 			return fmt.Errorf("sync file system: %w", err)
 		}
 	}
@@ -481,7 +478,7 @@ func (s *Store) syncWork(w *unsynced) error {
 	return nil
 }
 
-// liveFile is the file, nil if the replica was retired.
+// liveFile returns the replica's file, or nil after closeReplica.
 func (r *replica) liveFile() *openfiles.File {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -489,7 +486,7 @@ func (r *replica) liveFile() *openfiles.File {
 	return f
 }
 
-// sync syncs the file unless it was retired, which has synced or removed it.
+// sync fsyncs the file unless it is closed, in which case it was already synced or removed.
 func (r *replica) sync() error {
 	r.ioMu.RLock()
 	defer r.ioMu.RUnlock()
@@ -506,7 +503,7 @@ func (s *Store) syncDir(d string) error {
 	return nil
 }
 
-// syncNames makes the names from a file up to the root of the store durable.
+// syncNames fsyncs every directory from the file's parent up to the store's root.
 func (s *Store) syncNames(name string) error {
 	for d := path.Dir(name); ; d = path.Dir(d) {
 		if err := s.syncDir(d); err != nil {

@@ -218,8 +218,7 @@ func TestFullDisk(t *testing.T) {
 	})
 }
 
-// TestClientsLeaveTheReserve: between two looks at the free space, neither the segments' reservations nor the journal's files made ahead eat up what is
-// kept for seals and checkpoints; a pass may take of it.
+// Between free space checks, neither segment nor journal preallocation uses the reserve. The seal protocol may.
 func TestClientsLeaveTheReserve(t *testing.T) {
 	inv.Covers(t, "INV-R7")
 	synctest.Test(t, func(t *testing.T) {
@@ -261,7 +260,7 @@ func TestClientsLeaveTheReserve(t *testing.T) {
 	})
 }
 
-// TestDiskFullMet: nobody looked at the free space in time, so reservations and journal files meet the full disk themselves.
+// The disk fills before the periodic check notices, so preallocations fail with ENOSPC.
 func TestDiskFullMet(t *testing.T) {
 	inv.Covers(t, "INV-R7")
 	synctest.Test(t, func(t *testing.T) {
@@ -450,7 +449,7 @@ func waitWritten(t testing.TB, s *Store, id storage.SegmentID, end storage.End) 
 	}
 }
 
-// TestFollowerFailureEndsAppends: a segment file that cannot be written fails the directory, and everyone who waits is told.
+// A failed segment write fails the store and all waiting callers.
 func TestFollowerFailureEndsAppends(t *testing.T) {
 	inv.Covers(t, "INV-D8")
 	fs := faultfs.New(memfs.New(memfs.Options{Direct: true}))

@@ -15,8 +15,7 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
-// TestHangingReservation: a disk that does not return from reserving room holds an append for a while and no longer, the ones behind it not at all, and nobody who asks, fences or
-// holds a lock. When it returns, all goes on.
+// A hung preallocation delays the first append until its timeout and blocks no other call. Appends resume when it returns.
 func TestHangingReservation(t *testing.T) {
 	inv.Covers(t, "INV-S16")
 	synctest.Test(t, func(t *testing.T) {

@@ -14,29 +14,27 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// Recorded is what the metadata says of a sealed segment.
+// Recorded holds the end, size and digest of a sealed segment, as stored in the metadata.
 type Recorded struct {
 	End    storage.End
 	Bytes  int64 // header and batches
 	Digest storage.Digest
 }
 
-// CheckCopy reads the whole copy of a sealed segment and compares it with the record. pace, if not nil, is called for each batch and may end
-// the reading with an error. It writes nothing. Errors: storage.ErrUnknownSegment (no copy is here), *FileDamage (it does not verify, is short, or is
-// of other bytes than recorded), pace's.
+// CheckCopy reads the whole local replica of a sealed segment and compares it with want. pace, if not nil, is called for each batch and can abort with an error. Errors: storage.ErrUnknownSegment (no local replica), *layout.FileDamage (corrupt, truncated or different from want), or pace's error.
 func (s *Store) CheckCopy(id storage.SegmentID, want Recorded, pace func(n int) error) error {
 	name := folder.FileName(id)
 	f, err := s.fs.Open(name)
 	if vfs.IsNotExist(err) {
-		return fmt.Errorf("check copy of %s: %w", id, storage.ErrUnknownSegment)
+		return fmt.Errorf("verify replica of %s: %w", id, storage.ErrUnknownSegment)
 	}
 	if err != nil {
-		return fmt.Errorf("check copy of %s: %w", id, err)
+		return fmt.Errorf("verify replica of %s: %w", id, err)
 	}
 	defer func() { _ = f.Close() }() // opened for reading only
 	size, err := f.Size()
 	if err != nil {
-		return fmt.Errorf("check copy of %s: %w", id, err)
+		return fmt.Errorf("verify replica of %s: %w", id, err)
 	}
 	var stopped error
 	h, t, err := segment.Verify(f, size, func(_ *batch.Header, raw []byte) error {
@@ -51,14 +49,13 @@ func (s *Store) CheckCopy(id storage.SegmentID, want Recorded, pace func(n int) 
 	case err != nil:
 		return folder.DamageOf(name, err)
 	case h.ID != id || t.End != want.End || t.Pos != want.Bytes || t.Digest != want.Digest:
-		return &folder.FileDamage{Path: name, Pos: 0, Reason: fmt.Errorf("it holds %s to end %d with digest %016x, recorded are %s, %d and %016x", h.ID, t.End,
+		return &folder.FileDamage{Path: name, Pos: 0, Reason: fmt.Errorf("file holds %s with end %d and digest %016x, but the metadata has %s, %d and %016x", h.ID, t.End,
 			uint64(t.Digest), id, want.End, uint64(want.Digest))}
 	}
 	return nil
 }
 
-// ReadRaw returns up to n bytes of the file of a sealed segment from pos on, and how many it has, its footer included. Nothing of it is verified, and neither
-// header nor footer is asked for: whoever copies the bytes proves them, and damage in one place must not keep the rest from being read.
+// ReadRaw returns up to n bytes of a sealed segment's file starting at pos, and the file's size. It verifies nothing, so that local corruption does not block the rest. The receiver must verify the bytes.
 func (s *Store) ReadRaw(id storage.SegmentID, pos int64, n int) (data []byte, total int64, err error) {
 	f, err := s.fs.Open(folder.FileName(id))
 	if vfs.IsNotExist(err) {
@@ -81,27 +78,23 @@ func (s *Store) ReadRaw(id storage.SegmentID, pos int64, n int) (data []byte, to
 	return data, total, nil
 }
 
-// OpenCopy opens the own copy of a sealed segment, of size bytes with its footer, until done is called. It stays readable when the copy is dropped
-// meanwhile. Nothing is verified but header and footer. Errors: storage.ErrUnknownSegment, storage.ErrUnavailable (this copy is not finished yet), storage.ErrCorrupt.
+// OpenCopy opens the local file of a sealed segment until done is called. size includes the footer. The file stays readable if the replica is dropped. Only the header and footer are verified. Errors: storage.ErrUnknownSegment, ErrUnavailable (not yet sealed locally), ErrCorrupt.
 func (s *Store) OpenCopy(id storage.SegmentID) (file io.ReaderAt, size int64, done func(), err error) {
 	if s.lookup(id) != nil {
-		return nil, 0, nil, fmt.Errorf("open copy of %s: its footer is not written yet: %w", id, storage.ErrUnavailable)
+		return nil, 0, nil, fmt.Errorf("open replica of %s: its footer is not written yet: %w", id, storage.ErrUnavailable)
 	}
 	f, err := s.sealed.Get(s.fs, id)
 	if err != nil {
-		return nil, 0, nil, fmt.Errorf("open copy: %w", err)
+		return nil, 0, nil, fmt.Errorf("open replica: %w", err)
 	}
 	if size, err = f.File.Size(); err != nil {
 		f.Release()
-		return nil, 0, nil, fmt.Errorf("open copy of %s: %w", id, err)
+		return nil, 0, nil, fmt.Errorf("open replica of %s: %w", id, err)
 	}
 	return f.File, size, f.Release, nil
 }
 
-// Install puts a proved copy of a sealed segment here: fill writes its header and batches under another name; they are synced, read back, and
-// compared with the record; the footer is written; and only then does the file get its name, durably (INV-R12). A copy that is here and verifies is
-// left as it is (INV-R13), one that does not is replaced, also one that the journal still knows as live. On error nothing has changed. Errors:
-// storage.ErrDiskFull, ErrStorageFailed, ErrUnavailable (another call is at the segment), *FileDamage (what fill wrote is not as recorded), fill's.
+// Install stores a replica of a sealed segment. fill writes the header and batches to a temporary file, which is fsynced, read back, compared with want, given a footer, and only then durably renamed (INV-R12). An intact local replica is kept (INV-R13); any other is replaced, even a live one. On error nothing has changed. Errors: storage.ErrDiskFull, ErrStorageFailed, ErrUnavailable (concurrent operation on the segment), *layout.FileDamage (the data does not match want), or fill's error.
 func (s *Store) Install(ctx context.Context, id storage.SegmentID, want Recorded, fill func(io.WriterAt) error) error {
 	if err := s.Failed(); err != nil {
 		return err
@@ -114,7 +107,7 @@ func (s *Store) Install(ctx context.Context, id storage.SegmentID, want Recorded
 	}
 	defer s.giveName(id)
 	if s.CheckCopy(id, want, nil) == nil {
-		return s.judge(s.syncNames(folder.FileName(id))) // which an earlier call may not have come to
+		return s.judge(s.syncNames(folder.FileName(id))) // an earlier call may have failed before this step
 	}
 	if err := s.install(ctx, id, want, fill); err != nil {
 		return fmt.Errorf("install %s: %w", id, err)
@@ -134,7 +127,7 @@ func (s *Store) install(ctx context.Context, id storage.SegmentID, want Recorded
 	if err := s.prove(temp, id, want, fill); err != nil {
 		return errors.Join(err, ignoreMissing(s.fs.Remove(temp)))
 	}
-	// The new copy has proved intact: now the old one, if the journal knows it, may go (INV-R1).
+	// The new replica is verified, so a live old one can now be dropped (INV-R1).
 	if r := s.lookup(id); r != nil {
 		if err := r.takeAdmin(ctx); err != nil {
 			return err
@@ -157,7 +150,7 @@ func (s *Store) install(ctx context.Context, id storage.SegmentID, want Recorded
 	return s.judge(s.syncNames(name))
 }
 
-// prove writes a copy under another name and compares what is on the disk then with the record.
+// prove fills temp, verifies its content against want, and appends the footer.
 func (s *Store) prove(temp string, id storage.SegmentID, want Recorded, fill func(io.WriterAt) error) (err error) {
 	f, err := s.fs.Create(temp)
 	if err != nil {
@@ -182,7 +175,7 @@ func (s *Store) prove(temp string, id storage.SegmentID, want Recorded, fill fun
 		return folder.DamageOf(temp, err)
 	}
 	if h.ID != id || t.End != want.End || t.Pos != want.Bytes || t.Digest != want.Digest {
-		return &folder.FileDamage{Path: temp, Pos: 0, Reason: fmt.Errorf("end %d and digest %016x, recorded are %d and %016x", t.End, uint64(t.Digest), want.End, uint64(want.Digest))}
+		return &folder.FileDamage{Path: temp, Pos: 0, Reason: fmt.Errorf("file has end %d and digest %016x, but the metadata has %d and %016x", t.End, uint64(t.Digest), want.End, uint64(want.Digest))}
 	}
 	footer := t.Footer()
 	if _, err := f.WriteAt(footer, want.Bytes); err != nil {
@@ -194,10 +187,7 @@ func (s *Store) prove(temp string, id storage.SegmentID, want Recorded, fill fun
 	return s.judge(f.Sync())
 }
 
-// Prefix reads the copy of a segment from the front as far as it verifies, at most to limit: batches that go beyond it are not counted. fault is
-// why it ended earlier, nil if it did not. It writes nothing, and takes what other calls are at this moment doing to the file as it is. Errors:
-// storage.ErrUnknownSegment (no copy is here whose header verifies and names the segment); any other is a file that could not be read, which says nothing of
-// what it holds.
+// Prefix returns the longest valid prefix of the local replica that ends at or before limit. fault explains a shorter prefix. It writes nothing and does not exclude concurrent changes. Errors: storage.ErrUnknownSegment if no file has a valid header for the segment; any other error is a failed read and implies nothing about the content.
 func (s *Store) Prefix(id storage.SegmentID, limit storage.End) (have Recorded, fault error, err error) {
 	name := folder.FileName(id)
 	f, err := s.fs.Open(name)
@@ -244,8 +234,7 @@ func (s *Store) Prefix(id storage.SegmentID, limit storage.End) (have Recorded, 
 	return have, &folder.FileDamage{Path: name, Pos: size, Reason: fmt.Errorf("the file ends at %d", have.End)}, nil
 }
 
-// InstallOwn puts the front of the own file of a sealed segment in its place, if it proves to be what is recorded: what lies behind it was
-// given up. Errors as Install.
+// InstallOwn replaces a sealed segment's file with its own prefix, if that matches want. It is used after the remainder was declared lost. Errors are those of Install.
 func (s *Store) InstallOwn(ctx context.Context, id storage.SegmentID, want Recorded) error {
 	return s.Install(ctx, id, want, func(w io.WriterAt) error {
 		f, err := s.fs.Open(folder.FileName(id))
@@ -258,7 +247,7 @@ func (s *Store) InstallOwn(ctx context.Context, id storage.SegmentID, want Recor
 	})
 }
 
-// RebuildIndex is as folder.RebuildIndex, for a running store.
+// RebuildIndex is layout.RebuildIndex for a running store.
 func (s *Store) RebuildIndex(id storage.SegmentID) (bool, error) {
 	if err := s.takeName(id); err != nil {
 		return false, fmt.Errorf("rebuild index of %s: %w", id, err)

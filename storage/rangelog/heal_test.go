@@ -118,7 +118,7 @@ func TestBadCopyIsNotInstalled(t *testing.T) {
 	}
 }
 
-// TestDamagedCopyIsReplaced: a sealed copy with rot, and a live replica that knows of damage, give way to a proved one.
+// A verified replica replaces both a corrupt sealed replica and a damaged live one.
 func TestDamagedCopyIsReplaced(t *testing.T) {
 	inv.Covers(t, "INV-R1")
 	id := testID(0, 0)
@@ -167,8 +167,7 @@ func TestDamagedCopyIsReplaced(t *testing.T) {
 	}
 }
 
-// TestPrefixStopsAtTheRot: how far a copy verifies is told exactly, whatever is wrong behind; and the front of the own file is installed as what is left
-// only if it proves to be it.
+// The valid prefix is exact, and InstallOwn accepts it only if it matches the metadata.
 func TestPrefixStopsAtTheRot(t *testing.T) {
 	inv.Covers(t, "INV-R12", "INV-R5")
 	id := testID(0, 0)

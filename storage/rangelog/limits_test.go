@@ -135,7 +135,7 @@ func starved(t *testing.T, n int) (fired bool) {
 	return fired
 }
 
-// TestOutOfDescriptors: a lack of descriptors refuses what needs one, for as long as it lasts, and costs nothing else.
+// Descriptor exhaustion fails only calls that need a descriptor, and only while it lasts.
 func TestOutOfDescriptors(t *testing.T) {
 	inv.Covers(t, "INV-R15")
 	n := 0
@@ -239,8 +239,7 @@ func fewFiles(t *testing.T, limit int) {
 	}
 }
 
-// TestMoreSegmentsThanANoteHolds: no more are opened than a checkpoint can note; a folder of an earlier build that has more opens, and gets well when some are
-// closed.
+// A directory from an earlier build that exceeds the limit still opens, and recovers as segments are sealed.
 func TestMoreSegmentsThanANoteHolds(t *testing.T) {
 	inv.Covers(t, "INV-R15")
 	synctest.Test(t, func(t *testing.T) {
@@ -305,7 +304,7 @@ func TestMoreSegmentsThanANoteHolds(t *testing.T) {
 	})
 }
 
-// TestSyncThatTellsNothing: where the sync of a whole file system does not tell of failed writes, as before Linux 5.8, each file is asked.
+// Before Linux 5.8, syncfs does not report failed writes.
 func TestSyncThatTellsNothing(t *testing.T) {
 	inv.Covers(t, "INV-D8")
 	synctest.Test(t, func(t *testing.T) {
@@ -333,7 +332,7 @@ func TestSyncThatTellsNothing(t *testing.T) {
 	})
 }
 
-// TestClosedWhileSynced: a file that is sealed or dropped while another one needs its place is no failure of the disk.
+// Sealing or dropping a file while the pool evicts it is not a disk failure.
 func TestClosedWhileSynced(t *testing.T) {
 	fs := faultfs.New(memfs.New(memfs.Options{}))
 	var failed error

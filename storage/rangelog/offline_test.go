@@ -30,7 +30,7 @@ func offlineFolder(c *script) {
 	c.check(c.s.j.CloseGroup())
 }
 
-// TestVerifyChangesNothing: not one mutating operation, on whole folders and on damaged ones.
+// Verify performs no mutating operation, on intact or damaged directories.
 func TestVerifyChangesNothing(t *testing.T) {
 	inv.Covers(t, "INV-R6")
 	scripted(t, func(c *script) {
@@ -62,7 +62,7 @@ func TestVerifyChangesNothing(t *testing.T) {
 	})
 }
 
-// TestVerifySeesEveryByte flips bytes of both files: all that a checkpoint or a seal vouches for is judged, and named.
+// Verify reports a flip of any byte that a checkpoint or seal covers.
 func TestVerifySeesEveryByte(t *testing.T) {
 	inv.Covers(t, "INV-H1", "INV-R2")
 	scripted(t, func(c *script) {
@@ -97,8 +97,7 @@ func TestVerifySeesEveryByte(t *testing.T) {
 	})
 }
 
-// TestRebuildIndex: every flipped byte of a footer is mended byte-equal; with a flipped record nothing is written; a crash at any operation
-// leaves the old file or the whole new one.
+// A corrupt footer is rebuilt exactly, a corrupt record prevents any write, and a crash leaves the old or the new file.
 func TestRebuildIndexIsByteEqual(t *testing.T) {
 	inv.Covers(t, "INV-R3")
 	scripted(t, func(c *script) {

@@ -94,7 +94,7 @@ func (s *Store) watch(r *replica, c chan<- struct{}) (cancel func()) {
 	}
 }
 
-// wake tells everyone who watches the replica. Called with mu held.
+// wake signals all watchers without blocking. Called with mu held.
 func (r *replica) wake() {
 	for c := range r.readers {
 		select {

@@ -21,9 +21,7 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/openfiles"
 )
 
-// Open recovers the store in deps.FS and leaves it ready: what was replayed is written again and synced, and a checkpoint of it is
-// durable, before Open returns; so everything that a vote, an append or a reader may lean on survives the next crash (INV-D12). It
-// starts no goroutine. Errors: storage.ErrNewerFormat, storage.ErrCorrupt and *journal.DamageError change no byte of what is there.
+// Open recovers the store in deps.FS. Replayed data is rewritten, fsynced and checkpointed before it returns, so everything the store reports survives the next crash (INV-D12). It starts no goroutines. On storage.ErrNewerFormat, storage.ErrCorrupt or *journal.DamageError, existing data is unchanged.
 func Open(cfg Config, deps Deps) (*Store, error) {
 	if cfg.CheckpointEvery == 0 {
 		cfg.CheckpointEvery = defaultCheckpointEvery
@@ -49,8 +47,7 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 			return nil, errors.Join(fmt.Errorf("recover: %w", err), s.Close())
 		}
 	}
-	// A killed process may have left the newest groups in the page cache only. The replay changes segment files by them: if a power cut took the groups and left
-	// the changes, files would be longer or shorter than the journal says.
+	// A killed process may have left the last commit groups only in the page cache. If a power loss discarded them but kept the changes made by replay, the segment files would disagree with the journal.
 	if err := j.Harden(); err != nil {
 		return nil, errors.Join(fmt.Errorf("recover: %w", err), s.Close())
 	}
@@ -63,8 +60,7 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 	return s, nil
 }
 
-// lastEnds numbers the entries to replay from 1 and gives the last sealed or dropped one of each segment: it ends the replay of that
-// segment, entries before it included. What follows it is another life of the id.
+// lastEnds returns the 1-based index of each segment's last sealed or dropped entry. Replay skips the segment's entries up to that index; later ones belong to a recreated replica.
 func lastEnds(found *journal.Recovered) (map[storage.SegmentID]uint64, error) {
 	ends, n := map[storage.SegmentID]uint64{}, uint64(0)
 	err := found.Replay(func(_ uint64, k journal.Kind, id storage.SegmentID, _ []byte) error {
@@ -77,8 +73,7 @@ func lastEnds(found *journal.Recovered) (map[storage.SegmentID]uint64, error) {
 	return ends, err
 }
 
-// replay rebuilds the live replicas from the newest checkpoint and the groups behind it. All noted files are opened and their headers
-// read before the first byte is changed.
+// replay rebuilds the live replicas from the latest checkpoint and the commit groups after it. It reads the headers of all checkpointed files before changing any.
 func (s *Store) replay(found *journal.Recovered) error {
 	ends, err := lastEnds(found)
 	if err != nil {
@@ -119,7 +114,7 @@ func (s *Store) replay(found *journal.Recovered) error {
 	return err
 }
 
-// sideBySide calls fn for 0 to n-1, and where these are many for some at a time: of a start on a cold disk most is waiting for it.
+// sideBySide calls fn for 0 to n-1, concurrently if n is large, because a cold start mostly waits for the disk.
 func sideBySide(n int, fn func(i int) error) error {
 	const few, atOnce = 64, 16
 	workers := atOnce
@@ -140,9 +135,7 @@ func sideBySide(n int, fn func(i int) error) error {
 	return errors.Join(errs...)
 }
 
-// takeUp opens the file of a noted segment. What it holds beyond the noted position is not read: it was never part of the note, and what of
-// it was acknowledged is in the journal, which is replayed over it. A file that does not hold what the note says is damage of this replica:
-// it is kept as it is.
+// takeUp opens the file of a checkpointed segment. Bytes past the checkpoint are ignored, because replay rewrites those that were acknowledged. If the file contradicts the checkpoint, it is preserved and the replica is marked as damaged.
 func (s *Store) takeUp(r *replica, n journal.SegmentNote) error {
 	if err := r.takeUpFile(s.fs, s.files, n); err != nil {
 		if !errors.Is(err, storage.ErrCorrupt) && !vfs.IsNotExist(err) {
@@ -162,8 +155,8 @@ func (r *replica) takeUpFile(fsys vfs.FS, files *openfiles.Pool, n journal.Segme
 	if err != nil {
 		return err
 	}
-	r.file = files.Add(r.name, f, false) // what is noted was synced before the note
-	// From here on not by f: where descriptors are few it may be closed by now.
+	r.file = files.Add(r.name, f, false) // checkpointed data is already fsynced
+	// Do not use f from here on: the pool may have closed it.
 	if r.header, r.raw, err = segment.ReadHeader(r.file); err != nil {
 		return err
 	}
@@ -172,12 +165,12 @@ func (r *replica) takeUpFile(fsys vfs.FS, files *openfiles.Pool, n journal.Segme
 		return fmt.Errorf("file %s holds segment %s: %w", r.name, r.header.ID, storage.ErrCorrupt)
 	}
 	if r.size, err = r.file.Size(); err == nil && r.size < n.Pos {
-		r.missing = fmt.Errorf("file %s has %d bytes, the checkpoint notes %d: %w", r.name, r.size, n.Pos, storage.ErrCorrupt)
+		r.missing = fmt.Errorf("file %s has %d bytes, but the checkpoint has %d: %w", r.name, r.size, n.Pos, storage.ErrCorrupt)
 	}
 	return err
 }
 
-// asNoted reports whether a recovered file is as the last note says, with nothing behind it: then it need not be looked at again.
+// asNoted reports whether a recovered file is unmodified and has no data past the checkpoint, so recovery can skip it.
 func (r *replica) asNoted() bool { return r.size <= r.tally.Pos && r.liveFile().Changes() == 0 }
 
 func (s *Store) replayEntry(k journal.Kind, id storage.SegmentID, data []byte) error {
@@ -188,12 +181,12 @@ func (s *Store) replayEntry(k journal.Kind, id storage.SegmentID, data []byte) e
 	case k == journal.KindOpen:
 		return s.replayOpen(data)
 	case r == nil:
-		return fmt.Errorf("no open entry and no note of it: %w", storage.ErrCorrupt)
+		return fmt.Errorf("segment has no open entry and is not in the checkpoint: %w", storage.ErrCorrupt)
 	case k == journal.KindFence:
 		r.fenceApplied = true
 		return nil
 	case r.m.Damaged() != nil:
-		return nil // it is kept as evidence; it neither votes nor serves
+		return nil // preserve the damaged file as evidence
 	case k == journal.KindCut:
 		end, err := journal.ParseCut(data)
 		if err != nil {
@@ -202,7 +195,7 @@ func (s *Store) replayEntry(k journal.Kind, id storage.SegmentID, data []byte) e
 		if err := s.applyCut(r, end); err != nil {
 			return err
 		}
-		if r.tally.Pos <= r.size { // the cut was carried out before the crash, and the file is short of the note for that reason
+		if r.tally.Pos <= r.size { // the file is shorter than checkpointed because it was truncated before the crash
 			r.missing = nil
 		}
 		return nil
@@ -210,8 +203,7 @@ func (s *Store) replayEntry(k journal.Kind, id storage.SegmentID, data []byte) e
 	return s.replayBatch(r, k, data)
 }
 
-// replayOpen makes the file of a segment that was opened after the checkpoint. A file of that name can only be of this open: it holds
-// nothing but what this replay writes again.
+// replayOpen creates the file of a segment opened after the checkpoint. An existing file can hold only data that replay rewrites.
 func (s *Store) replayOpen(header []byte) error {
 	raw := append([]byte(nil), header...)
 	h, _, err := segment.ParseHeader(raw)
@@ -236,7 +228,7 @@ func (s *Store) replayOpen(header []byte) error {
 	return err
 }
 
-// replayBatch writes a journaled batch again. A note is exactly what the groups before it give, so the batch begins at the end.
+// replayBatch rewrites a journaled batch. A checkpoint reflects exactly the commit groups before it, so the batch must start at the replica's end.
 func (s *Store) replayBatch(r *replica, k journal.Kind, data []byte) error {
 	h, err := batch.ParseHeader(data)
 	if err != nil {
@@ -246,7 +238,7 @@ func (s *Store) replayBatch(r *replica, k journal.Kind, data []byte) error {
 		return fmt.Errorf("batch at %d of %d bytes, end is %d: %w", h.Base, h.Size(), r.tally.End, storage.ErrCorrupt)
 	}
 	if k == journal.KindAppend && r.fenceApplied {
-		return fmt.Errorf("append behind the fence: %w", storage.ErrCorrupt)
+		return fmt.Errorf("append after the fence: %w", storage.ErrCorrupt)
 	}
 	if _, err := r.file.WriteAt(data, r.tally.Pos); err != nil {
 		return err
@@ -257,15 +249,14 @@ func (s *Store) replayBatch(r *replica, k journal.Kind, data []byte) error {
 	return nil
 }
 
-// lostGroups looks for acknowledged groups that the journal has lost at its end, where it alone cannot tell them from a torn group. The
-// applier gives a file only what is durable in the journal, so a whole batch behind the recovered end, that continues it, was.
+// lostGroups detects acknowledged commit groups missing from the end of the journal, which the journal cannot distinguish from a torn write. Only durable entries reach a segment file, so a valid batch that continues past the recovered end proves such a loss.
 func (r *replica) lostGroups() error {
 	if r.file == nil || r.m.Damaged() != nil || r.asNoted() {
 		return nil
 	}
 	b := make([]byte, batch.HeaderSize)
 	if n, err := readAt(r.file, b, r.tally.Pos); err != nil || n < len(b) {
-		return nil // nothing whole is there; a file that cannot be read is found by its first vote
+		return nil // no complete batch; the first fence detects an unreadable file
 	}
 	h, err := batch.ParseHeader(b)
 	if err != nil || h.Base != r.tally.End.Next() {
@@ -276,13 +267,13 @@ func (r *replica) lostGroups() error {
 		return nil
 	}
 	if _, err := batch.Verify(b); err == nil {
-		return fmt.Errorf("segment %s: its file goes on at offset %d, where the journal ends: acknowledged groups are missing from the journal: %w",
+		return fmt.Errorf("segment %s: its file continues at offset %d, where the journal ends: acknowledged commit groups are missing from the journal: %w",
 			r.id, h.Base, storage.ErrCorrupt)
 	}
 	return nil
 }
 
-// readAt is ReadAt to which the end of the file is no error.
+// readAt is ReadAt, ignoring io.EOF.
 func readAt(f vfs.File, b []byte, pos int64) (int, error) {
 	n, err := f.ReadAt(b, pos)
 	if errors.Is(err, io.EOF) {
@@ -291,15 +282,13 @@ func readAt(f vfs.File, b []byte, pos int64) (int, error) {
 	return n, err
 }
 
-// recoveryCheckpoint cuts what lies beyond each end, syncs what the replay wrote and notes it. What can be read back may live only in the
-// page cache, so a file that the replay has written to is synced even where they were there. One that it left alone holds what the last note claims, which was
-// synced before that: it costs nothing, however many there are.
+// recoveryCheckpoint truncates each file to its end, fsyncs the files that replay wrote, and writes a checkpoint. Rewritten data is synced even if it was already readable, because it may have been only in the page cache. Untouched files were synced before the previous checkpoint.
 func (s *Store) recoveryCheckpoint(found *journal.Recovered) error {
-	// The note's group is the first after the replayed ones, so it is also the one to replay from.
+	// The checkpoint's commit group directly follows the replayed ones, so the next replay starts there.
 	note, work := journal.Note{From: found.Last + 1}, &unsynced{}
 	dirs := map[string]struct{}{".": {}}
 	all := slices.Collect(maps.Values(s.replicas))
-	for _, step := range []func(*replica) error{(*replica).lostGroups, (*replica).cutRest} { // all of the first before anything is cut
+	for _, step := range []func(*replica) error{(*replica).lostGroups, (*replica).cutRest} { // check all files before truncating any
 		if err := sideBySide(len(all), func(i int) error { return step(all[i]) }); err != nil {
 			return err
 		}
@@ -342,15 +331,14 @@ func (s *Store) recoveryCheckpoint(found *journal.Recovered) error {
 	return nil
 }
 
-// recoverWithoutNote ends the recovery of a folder in which an earlier build has opened more segments than a note holds. Its journal says all that the
-// note would; it grows until enough of them are closed, which begins now.
+// recoverWithoutNote completes recovery when an earlier build opened more segments than fit in a checkpoint. The journal holds the same information, and grows until enough segments are sealed.
 func (s *Store) recoverWithoutNote(live int) {
-	s.log.Warn("too many segments are open for a checkpoint; the journal grows until some are closed", "segments", live, "limit", s.j.MaxNoted())
+	s.log.Warn("too many segments are open for a checkpoint; the journal grows until some are sealed", "segments", live, "limit", s.j.MaxNoted())
 	s.news = true
 	s.checkpointed()
 }
 
-// checkpointed lets the recovered replicas answer: everything that was replayed survives the next crash (INV-D12).
+// checkpointed lets the recovered replicas serve requests, now that the replayed data is durable (INV-D12).
 func (s *Store) checkpointed() {
 	for _, r := range s.replicas {
 		r.mu.Lock()
@@ -374,7 +362,7 @@ func (r *replica) cutRest() error {
 	}
 	r.reserved.Store(r.tally.Pos)
 	if err != nil {
-		return fmt.Errorf("cut %s: %w", r.name, err)
+		return fmt.Errorf("truncate %s: %w", r.name, err)
 	}
 	return nil
 }

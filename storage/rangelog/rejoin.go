@@ -7,9 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Rejoin lets a replica of an earlier boot take appends of its primary again, once its file was read and verified: a restarted follower goes on
-// where its durable end is. Only for a replica whose primary is another broker: a primary's boot has passed. Rejoining again is no error.
-// Errors: storage.ErrUnknownSegment, ErrFenced, ErrSealed, ErrDamaged, ErrStorageFailed, ctx's.
+// Rejoin verifies a follower's file after a restart and lets it accept appends again from its durable end. It is idempotent. It must not be used on the primary, which never resumes a segment after a restart. Errors: storage.ErrUnknownSegment, ErrFenced, ErrSealed, ErrDamaged, ErrStorageFailed, or ctx's error.
 func (s *Store) Rejoin(ctx context.Context, id storage.SegmentID) error {
 	if err := s.Failed(); err != nil {
 		return fmt.Errorf("rejoin %s: %w", id, err)

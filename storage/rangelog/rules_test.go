@@ -267,8 +267,7 @@ func TestRotInTheJournalIsDamage(t *testing.T) {
 	})
 }
 
-// TestVoteSurvivesPowerCut: a process is killed between the write of a group and its barrier, so the group can be read back and is
-// recovered; then the power goes. What was voted must still be there.
+// A commit group is recovered from the page cache after a kill, and then power fails. The reported end must survive.
 func TestVoteSurvivesPowerCut(t *testing.T) {
 	inv.Covers(t, "INV-D12", "INV-R12")
 	synctest.Test(t, func(t *testing.T) {
@@ -396,8 +395,7 @@ func TestSealNeedsTheRightBytes(t *testing.T) {
 	})
 }
 
-// TestNothingOverwritesAFile: a sealed segment whose footer has rotted, or a file that nothing explains, is never taken for the rest of a
-// failed open.
+// A sealed file with a corrupt footer, or an unexpected file, is never mistaken for the leftover of a failed open.
 func TestNothingOverwritesAFile(t *testing.T) {
 	inv.Covers(t, "INV-R13", "INV-R8")
 	scripted(t, func(c *script) {
@@ -421,7 +419,6 @@ func TestNothingOverwritesAFile(t *testing.T) {
 	})
 }
 
-// TestSecondLife: an id that was dropped and opened again within one journal keeps its second life only.
 func TestSecondLife(t *testing.T) {
 	inv.Covers(t, "INV-S13")
 	scripted(t, func(c *script) {

@@ -17,7 +17,7 @@ import (
 
 const defaultCheckpointEvery = 30 * time.Second
 
-// Vote is what a fenced replica knows, for a pass.
+// Vote is a replica's fence response: its durable state, as input to the seal protocol.
 type Vote struct {
 	End    storage.End
 	Pos    int64 // bytes of header and batches below End
@@ -27,10 +27,7 @@ type Vote struct {
 	LastAppend storage.Time
 }
 
-// Fence makes the replica refuse appends for ever and returns its vote once that is durable, behind every append taken before. A replica
-// that is not here is fenced as a durable stub if header is given; a full disk does not hinder that. A restarted replica reads and verifies
-// its file before its first vote. Fencing again answers the same. Errors: storage.ErrUnknownSegment, ErrSealed, ErrDamaged (fenced, but no
-// vote), ErrUnavailable, ErrOverloaded, ErrDiskFull, ErrStorageFailed.
+// Fence makes the replica permanently reject appends, and returns its state once the fence and all earlier appends are durable. It is idempotent. If header is set, a missing replica is created as a durable empty stub, even on a full disk. After a restart, the file is verified first. Errors: storage.ErrUnknownSegment, ErrSealed, ErrDamaged (fenced, but its state is unusable), ErrUnavailable, ErrOverloaded, ErrDiskFull, ErrStorageFailed.
 func (s *Store) Fence(ctx context.Context, id storage.SegmentID, header []byte) (Vote, error) {
 	if s.lookup(id) == nil && header != nil {
 		if err := s.await(ctx, func(done func(error)) error { return s.create(header, 0, done) }); err != nil {
@@ -60,7 +57,7 @@ func (s *Store) fence(ctx context.Context, r *replica) (Vote, error) {
 	if err != nil {
 		return Vote{}, err
 	}
-	// A pass that runs beside this one may be extending or cutting the replica: the vote is what is durable, and what the file holds.
+	// A concurrent seal may be extending or truncating the replica. Wait, so that the response is durable and matches the file.
 	if err := s.waitFor(ctx, r, func() bool { return !r.m.Cutting() }); err != nil {
 		return Vote{}, err
 	}
@@ -73,7 +70,7 @@ func (s *Store) fence(ctx context.Context, r *replica) (Vote, error) {
 func (s *Store) vote(r *replica) (Vote, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if err := s.Failed(); err != nil { // casts no vote, whatever is durable (INV-D8)
+	if err := s.Failed(); err != nil { // a failed store reports no state, even durable state (INV-D8)
 		return Vote{}, err
 	}
 	if err := r.m.Vote(); err != nil {
@@ -93,7 +90,7 @@ func (s *Store) queueFence(r *replica, done func(error)) error {
 		return err
 	}
 	defer r.mu.Unlock()
-	// Fencing again while the first fence is under way writes a second entry: it means the same.
+	// A concurrent fence writes a second entry, which is harmless.
 	err = s.j.Append(journal.Entry{Kind: journal.KindFence, Segment: r.id, Done: func(err error) {
 		if err == nil {
 			r.mu.Lock()
@@ -115,7 +112,7 @@ func (r *replica) flushed(done func(error)) {
 	r.whenDurable(r.m.Queued(), done)
 }
 
-// await runs queue with a done that it then waits for.
+// await calls queue and blocks until its completion callback runs or ctx is done.
 func (s *Store) await(ctx context.Context, queue func(done func(error)) error) error {
 	done := make(chan error, 1)
 	if err := queue(func(err error) { done <- err }); err != nil {
@@ -150,7 +147,7 @@ func (s *Store) waitFor(ctx context.Context, r *replica, cond func() bool) error
 	}
 }
 
-// takeAdmin waits for the right to verify, seal or drop the replica.
+// takeAdmin acquires the lock for verifying, sealing or dropping the replica.
 func (r *replica) takeAdmin(ctx context.Context) error {
 	select {
 	case r.admin <- struct{}{}:
@@ -162,8 +159,7 @@ func (r *replica) takeAdmin(ctx context.Context) error {
 
 func (r *replica) giveAdmin() { <-r.admin }
 
-// verifyRestarted reads a restarted replica's file once and fills in the index; what does not verify is damage of the replica. Called
-// with admin taken: nothing extends or cuts an unverified replica, so the file stands still.
+// verifyRestarted verifies a replica's file once after a restart and rebuilds its index. Corruption marks the replica as damaged. Called with admin locked; the file is stable because unverified replicas reject changes.
 func (s *Store) verifyRestarted(r *replica) error {
 	r.mu.Lock()
 	skip, want := !r.m.Unverified() || r.m.Damaged() != nil || r.m.State() == replication.StateDropped, r.tally
@@ -174,7 +170,7 @@ func (s *Store) verifyRestarted(r *replica) error {
 	t := segment.NewTally(r.header, len(r.raw))
 	err := segment.Scan(r.file, &t, want.Pos, nil)
 	if err == nil && (t.End != want.End || t.Digest != want.Digest) {
-		err = fmt.Errorf("batches give end %d and digest %016x, the journal %d and %016x: %w",
+		err = fmt.Errorf("batches have end %d and digest %016x, but the journal has %d and %016x: %w",
 			t.End, uint64(t.Digest), want.End, uint64(want.Digest), storage.ErrCorrupt)
 	}
 	switch {
@@ -191,11 +187,7 @@ func (s *Store) verifyRestarted(r *replica) error {
 	return nil
 }
 
-// Seal makes the fenced replica end at end for ever: it cuts what lies beyond, writes the footer, syncs file and names, and records that.
-// The replica must hold everything below end, with that digest. Sealing again with the same values is answered as the first time.
-// Errors: storage.ErrGap (shorter than end), ErrCorrupt (other digest, or end is not the end of a batch: nothing was changed), ErrConflict
-// (not fenced, or sealed otherwise), ErrDamaged, ErrUnknownSegment, ErrUnavailable, ErrDiskFull and ErrOverloaded (try again),
-// ErrStorageFailed.
+// Seal finalizes a fenced replica at end: it truncates the file, writes the footer, fsyncs the file and its directories, and journals the seal. The replica must hold all data below end with the given digest. Seal is idempotent. Errors: storage.ErrGap (shorter than end), ErrCorrupt (digest mismatch, or end is not a batch boundary; nothing was changed), ErrConflict (not fenced, or sealed with other values), ErrDamaged, ErrUnknownSegment, ErrUnavailable, ErrDiskFull and ErrOverloaded (retryable), ErrStorageFailed.
 func (s *Store) Seal(ctx context.Context, id storage.SegmentID, end storage.End, digest storage.Digest) error {
 	r := s.lookup(id)
 	if r == nil {
@@ -227,7 +219,7 @@ func (s *Store) seal(ctx context.Context, r *replica, end storage.End, digest st
 	}
 	queued := false
 	defer func() {
-		if !queued { // with a sealed entry under way the replica stays closed
+		if !queued { // once the sealed entry is queued, the seal cannot be aborted
 			r.mu.Lock()
 			r.m.AbortSeal()
 			r.mu.Unlock()
@@ -263,7 +255,7 @@ func (s *Store) queueSealed(r *replica, end storage.End, digest storage.Digest, 
 	}})
 }
 
-// beginSeal checks that the replica can be sealed at end and closes it for recovered batches. again: it is sealed so already.
+// beginSeal checks that the replica can be sealed at end and blocks further recovered batches. again reports that it is already sealed with these values.
 func (r *replica) beginSeal(end storage.End, digest storage.Digest) (again bool, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -274,7 +266,7 @@ func (r *replica) beginSeal(end storage.End, digest storage.Digest) (again bool,
 	return again, err
 }
 
-// settle waits until everything is applied to the file, and cuts what lies beyond end. It answers the tally at end, which has digest.
+// settle waits until all entries are applied, checks the digest at end, and truncates the file there. It returns the tally at end.
 func (s *Store) settle(ctx context.Context, r *replica, end storage.End, digest storage.Digest) (segment.Tally, error) {
 	done := func() bool { return r.m.Damaged() != nil || !r.m.Cutting() && r.tally.End == r.m.Queued() }
 	if err := s.waitFor(ctx, r, done); err != nil {
@@ -287,14 +279,14 @@ func (s *Store) settle(ctx context.Context, r *replica, end storage.End, digest 
 		return t, fmt.Errorf("%w: %w", storage.ErrDamaged, damaged)
 	}
 	longer := t.End > end
-	if longer { // what stays is verified before anything is journaled
+	if longer { // verify the remaining data before journaling the truncation
 		var err error
 		if t, err = r.tallyAt(end); err != nil {
 			return t, err
 		}
 	}
 	if t.End != end || t.Digest != digest {
-		return t, fmt.Errorf("copy has %d and %016x: %w", t.End, uint64(t.Digest), storage.ErrCorrupt)
+		return t, fmt.Errorf("replica has end %d and digest %016x: %w", t.End, uint64(t.Digest), storage.ErrCorrupt)
 	}
 	if !longer {
 		return t, nil
@@ -305,7 +297,7 @@ func (s *Store) settle(ctx context.Context, r *replica, end storage.End, digest 
 	return t, s.waitFor(ctx, r, done)
 }
 
-// queueCut journals a cut to what t counts.
+// queueCut journals a truncation to t.End.
 func (s *Store) queueCut(r *replica, t segment.Tally, done func(error)) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -325,7 +317,7 @@ func (s *Store) queueCut(r *replica, t segment.Tally, done func(error)) error {
 	return err
 }
 
-// endSeal waits until the applier is done with a sealed replica and lets it go.
+// endSeal waits until the sealed entry is applied, then closes the replica.
 func (s *Store) endSeal(ctx context.Context, r *replica) error {
 	if err := s.waitFor(ctx, r, func() bool { return r.endApplied }); err != nil {
 		return err
@@ -367,8 +359,7 @@ func (s *Store) sealedAlready(id storage.SegmentID, end storage.End, digest stor
 	return nil
 }
 
-// writeFooter completes the file and makes it durable under its name, in an order in which a crash leaves either an unsealed file, which
-// the journal still explains, or the whole sealed one. Room for the footer is reserved first: a full disk is refused, not met.
+// writeFooter completes the file and makes it durable. A crash leaves either an unsealed file that the journal can recover, or a complete sealed file. Space is preallocated, so a full disk is not a write failure.
 func (s *Store) writeFooter(r *replica, t *segment.Tally) error {
 	footer := t.Footer()
 	size := t.Pos + int64(len(footer))
@@ -392,9 +383,7 @@ func (s *Store) writeFooter(r *replica, t *segment.Tally) error {
 	return nil
 }
 
-// Drop removes a replica for good: a durable entry first, then the file, then the directories that are left empty. The caller acts on a
-// recorded fact (deleted topic, abandoned segment), never on absence. Dropping what is not here is no error. Errors: storage.ErrUnavailable
-// (another call is at it), ErrOverloaded, ErrDiskFull, ErrStorageFailed; it can be called again after each.
+// Drop permanently removes a replica: it journals the drop, then removes the file and any empty directories. The caller must act on explicit metadata (a deleted topic or abandoned segment), never on its absence. Drop is idempotent. Errors: storage.ErrUnavailable (concurrent operation), ErrOverloaded, ErrDiskFull, ErrStorageFailed; it is safe to retry after each.
 func (s *Store) Drop(ctx context.Context, id storage.SegmentID) error {
 	if err := s.takeName(id); err != nil {
 		return fmt.Errorf("drop %s: %w", id, err)
@@ -451,10 +440,10 @@ func (s *Store) queueDrop(r *replica, done func(error)) error {
 
 // removeFile removes the file of a dropped segment, and directories that are empty then.
 func (s *Store) removeFile(id storage.SegmentID) error {
-	defer s.sealed.Drop(id) // after the name is gone, so that nobody opens it again
+	defer s.sealed.Drop(id) // after the removal, so that the file cannot be cached again
 	s.dirMu.Lock()
 	defer s.dirMu.Unlock()
-	// To its end: a drop that is called again finds nothing left to do.
+	// Finish here: a repeated Drop returns early once the file is gone.
 	return s.insist(func() error { return s.removeNames(folder.FileName(id)) })
 }
 

@@ -1,15 +1,10 @@
-// Package rangelog keeps the segment replicas of one broker: the shared journal, the segment files behind it, recovery, and the
-// operations that a replica set needs (open, append, fence, recover, seal, drop, read, verify, rebuild index).
+// Package rangelog stores the segment replicas of one broker. It combines the shared journal with the segment files, recovers them after a crash, and provides the replica operations: open, append, fence, seal, drop, read, verify and rebuild index.
 //
-// An append is acknowledged by the journal's barrier alone. A goroutine, the applier, then writes the same bytes to the segment files through
-// the page cache, unsynced; readers see what it has applied. A checkpoint notes that, syncs it, and lets the journal recycle.
+// An append is acknowledged once it is durable in the journal. The applier goroutine then writes it to the segment file without fsync, which makes it readable. A checkpoint fsyncs the segment files and lets the journal recycle its own.
 //
-// Goroutines and locks. Run owns the journal's writer, the applier and the checkpointer. Every method is safe for concurrent use. The
-// order of locks is replica.admin, Store.applyMu, Store.mu, replica.mu, the journal's. Locks that are held over I/O guard only that: admin
-// (one fence check, seal or drop of a replica at a time), applyMu (one group), dirMu and ioMu.
+// Run owns the journal's writer, the applier and the checkpointer. All methods are safe for concurrent use. The lock order is replica.admin, Store.applyMu, Store.mu, replica.mu, then the journal's lock. Only admin (one verification, seal or drop per replica), applyMu (one commit group), dirMu and ioMu are held during I/O.
 //
-// What survives a crash: of an open segment, exactly its checkpointed end extended by the journal. A fence, cut, seal or drop that was
-// answered. A sealed file never changes again.
+// After a crash, an open segment holds exactly its checkpointed data plus the journal's entries. Acknowledged fences, truncations, seals and drops persist. Sealed files are immutable.
 package rangelog
 
 import (
@@ -37,13 +32,13 @@ type Config struct {
 	// DiskReserve is the free space in bytes below which client appends and new segments are refused with storage.ErrDiskFull.
 	// 0: the smaller of 5 % of the file system and 2 GiB.
 	DiskReserve uint64
-	// CheckpointEvery is the longest time between checkpoints while there is something to note. Default 30 s.
+	// CheckpointEvery is the maximum interval between checkpoints while there are changes. Default 30 s.
 	CheckpointEvery time.Duration
-	// RoomPatience is how long an append waits until the disk has reserved room for it: one that hangs must not hold everybody who comes. Default 2 s.
+	// RoomPatience limits how long an append waits for preallocation, so that a hung disk does not block all callers. Default 2 s.
 	RoomPatience time.Duration
 	// OpenFiles bounds the files of live segments that are open at a time. Default (0): a quarter of what the process may open, and at most 4,096.
 	OpenFiles int
-	// MustExist refuses to begin with an empty journal: this directory has had one.
+	// MustExist makes Open fail if the journal is missing.
 	MustExist bool
 }
 
@@ -53,12 +48,11 @@ type Deps struct {
 	Logger *slog.Logger
 	// NewJournalID is used if the directory has no journal yet.
 	NewJournalID journal.ID
-	// OnFound, if not nil, is told the newest group that the journal holds, before the recovery writes anything: what this disk can prove. An
-	// error of it ends the opening.
+	// OnFound, if not nil, receives the journal's last commit group number before recovery writes anything, for detecting a rolled-back disk. An error aborts Open.
 	OnFound func(last uint64) error
 	// OnFailed, if not nil, is called once when the first write or sync fails.
 	OnFailed func(error)
-	// OnBarrier, if not nil, is told how long the disk took to have each group of the journal. It must return at once.
+	// OnBarrier, if not nil, receives each commit group's write latency. It must not block.
 	OnBarrier func(took time.Duration)
 }
 
@@ -73,22 +67,21 @@ type Store struct {
 
 	mu       sync.RWMutex
 	replicas map[storage.SegmentID]*replica // live ones, and sealed or dropped ones until their file is closed
-	busy     map[storage.SegmentID]struct{} // their file is being made, removed or mended: one at a time touches the name
+	busy     map[storage.SegmentID]struct{} // name locks of files being created, removed or repaired
 	newNames map[string]struct{}            // directories with entries that no SyncDir has made durable yet
 
-	// applyMu is held over each group that is applied, and by a checkpoint for the instant of its note: so a note is exactly what
-	// replaying every group up to applied gives, never part of a group.
+	// applyMu is held while a commit group is applied and while a checkpoint is captured, so a checkpoint never reflects part of a group.
 	applyMu sync.Mutex
 	joined  []byte // small batches copied together for one write; guarded by applyMu
 	applied uint64 // newest group that was applied
 	hot     hotPages
-	news    bool // something but checkpoints was applied since the last note
+	news    bool // checkpoint entries do not count
 
 	dirMu         sync.Mutex // making and removing of directories
 	checkpointing atomic.Bool
 	diskFull      atomic.Bool
-	wanting       atomic.Int64 // what was last refused for the reserve: the disk is full until it fits
-	reserving     atomic.Int64 // bytes of reservations for clients that are under way
+	wanting       atomic.Int64 // size of the last refused preallocation; the disk is full until it fits
+	reserving     atomic.Int64 // bytes being preallocated for client appends
 	failOnce      sync.Once
 	failedSignal  chan struct{} // closed by fail
 	sealed        reader.Cache
@@ -104,7 +97,7 @@ type RecoveryReport struct {
 
 // replica is one segment replica that is not yet sealed, or was sealed by this process.
 type replica struct {
-	admin chan struct{} // holds one token; who takes it may verify, seal or drop
+	admin chan struct{} // semaphore for verifying, sealing and dropping
 
 	id     storage.SegmentID
 	header segment.Header
@@ -115,24 +108,24 @@ type replica struct {
 	ioMu     sync.RWMutex // keeps the file open: held shared over reads and syncs, exclusively to close it
 
 	mu     sync.Mutex
-	growth *growth // nil: none is under way
+	growth *growth // nil if none is in progress
 	file   vfs.File
-	// m decides what is taken, answered and voted; it is the machine that the simulator of storage/replication runs.
+	// m is the protocol state machine, which the simulator in storage/replication also runs.
 	m replication.Replica
-	// queued is what was handed to the journal, below m.Queued().
+	// The queued fields describe the data passed to the journal, up to m.Queued().
 	queuedPos    int64
 	queuedDigest storage.Digest
 	queuedTime   storage.Time // append time of the newest batch
 	// tally is what the applier has written to the file.
 	tally        segment.Tally
 	fenceApplied bool
-	live         bool // its open entry was applied and neither a sealed nor a dropped one: belongs into a note
+	live         bool // opened and not sealed or dropped, as applied; included in checkpoints
 	endApplied   bool // a sealed or dropped entry was applied: the applier does not touch the file again
 	dirty        bool // the file has bytes that no sync has covered
 
-	cutTo   *segment.Tally // what the queued cut leaves, verified; nil once it was applied
-	missing error          // while replaying: the file has only size bytes, fewer than the checkpoint notes
-	size    int64          // while recovering: of a noted file, as it was found
+	cutTo   *segment.Tally // verified state after the queued truncation; nil once applied
+	missing error          // during replay: the file is shorter than the checkpoint says
+	size    int64          // during recovery: the file's initial size
 	waiters []waiter
 	readers map[chan<- struct{}]int
 	hints   reader.Hints
@@ -158,7 +151,7 @@ func (s *Store) live(id storage.SegmentID) (*replica, error) {
 	return nil, fmt.Errorf("segment %s: %w", id, s.notLive(id))
 }
 
-// notLive says what a segment is that is no live replica.
+// notLive returns the error that explains why a segment has no live replica.
 func (s *Store) notLive(id storage.SegmentID) error {
 	s.mu.RLock()
 	_, busy := s.busy[id]
@@ -194,7 +187,7 @@ func (s *Store) giveName(id storage.SegmentID) {
 	s.mu.Unlock()
 }
 
-// judge says what a failed change of the file system means: a full disk and a lack of descriptors are foreseen, everything else is final.
+// judge classifies a failed file system change. A full disk and descriptor exhaustion are transient; any other error permanently fails the store.
 func (s *Store) judge(err error) error {
 	if err == nil {
 		return nil
@@ -209,12 +202,12 @@ func (s *Store) judge(err error) error {
 	return fmt.Errorf("%w: %w", storage.ErrStorageFailed, err)
 }
 
-// passes reports whether err is a lack of descriptors: nothing was done, and the same works later.
+// passes reports whether err is descriptor exhaustion, which has no side effects and is retryable.
 func passes(err error) bool {
 	return errors.Is(err, vfs.ErrExhausted)
 }
 
-// insist repeats what must be done until it needs no descriptor that is not there, or the storage has failed.
+// insist retries do until it gets its file descriptors or the store fails.
 func (s *Store) insist(do func() error) error {
 	const pause = 100 * time.Millisecond
 	for told := false; ; told = true {
@@ -223,7 +216,7 @@ func (s *Store) insist(do func() error) error {
 			return err
 		}
 		if !told {
-			s.log.Warn("out of file descriptors; trying again", "error", err)
+			s.log.Warn("out of file descriptors; retrying", "error", err)
 		}
 		select {
 		case <-time.After(pause):
@@ -233,12 +226,12 @@ func (s *Store) insist(do func() error) error {
 	}
 }
 
-// fail makes err final for the directory.
+// fail marks the store as permanently failed.
 func (s *Store) fail(err error) {
 	s.j.Fail(err)
 	s.failOnce.Do(func() {
 		close(s.failedSignal)
-		s.log.Error("storage failed; this broker takes no more appends", "error", err)
+		s.log.Error("storage failed; this broker no longer accepts appends", "error", err)
 		if s.deps.OnFailed != nil {
 			s.deps.OnFailed(err)
 		}
@@ -254,14 +247,14 @@ func (s *Store) Recovery() RecoveryReport { return s.recovered }
 // Stats returns the journal's counters.
 func (s *Store) Stats() journal.Stats { return s.j.Stats() }
 
-// DiskFull reports whether less than the reserve is free, as of the last look, or too little beyond it for what was refused last.
+// DiskFull reports whether, at the last check, free space was below the reserve plus the last refused allocation.
 func (s *Store) DiskFull() bool { return s.diskFull.Load() }
 
-// CheckSpace looks at the free space, and returns the reserve (0: that cannot be told). Run does so every second.
+// CheckSpace updates DiskFull and returns the reserve, or 0 if free space is unknown. Run calls it every second.
 func (s *Store) CheckSpace() (reserve uint64) {
 	free, total, err := s.fs.Space(".")
 	if err != nil {
-		s.log.Warn("cannot tell the free space", "error", err)
+		s.log.Warn("cannot determine free disk space", "error", err)
 		return 0
 	}
 	reserve = s.reserve(total)
@@ -275,10 +268,10 @@ func (s *Store) CheckSpace() (reserve uint64) {
 	return reserve
 }
 
-// leavesReserve reports whether the reserve stays free when the reservations that are under way are done.
+// leavesReserve reports whether the reserve stays free after the preallocations in progress.
 func (s *Store) leavesReserve() bool {
 	free, total, err := s.fs.Space(".")
-	return err != nil || free >= s.reserve(total)+uint64(s.reserving.Load()) // else the reservation itself will tell
+	return err != nil || free >= s.reserve(total)+uint64(s.reserving.Load()) // if unknown, the allocation itself reports a full disk
 }
 
 // Reserve is the free space below which appends are refused, on a disk of total bytes.
@@ -286,7 +279,7 @@ func (c Config) Reserve(total uint64) uint64 { return cmp.Or(c.DiskReserve, min(
 
 func (s *Store) reserve(total uint64) uint64 { return s.cfg.Reserve(total) }
 
-// Short is how many bytes the disk lacks to have so many times its reserve free. 0 if that cannot be told.
+// Short returns the bytes to free for free space to reach the given multiple of the reserve, or 0 if unknown.
 func (s *Store) Short(times uint64) uint64 {
 	free, total, err := s.fs.Space(".")
 	if err != nil {

@@ -7,31 +7,28 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// AnswerKind is what a replica says to an Append of its segment.
+// AnswerKind classifies a replica's response to an append.
 type AnswerKind uint8
 
-// Answers. Gap and Busy are of a replica that is behind, not dead. Those from AnswerFenced on are final: it never takes an append again.
+// Response kinds. Gap and Busy come from a lagging replica. AnswerFenced and later kinds are permanent: the replica accepts no further appends.
 const (
 	AnswerOK      AnswerKind = iota + 1 // everything below End is durable on it
 	AnswerGap                           // the append began beyond End, its own end
 	AnswerBusy                          // not now: overloaded, no space, or not verified since its restart; its own end is End
-	AnswerUnknown                       // it was not told to open the segment, or has dropped it
+	AnswerUnknown                       // it never opened the segment, or has dropped it
 	AnswerFenced
 	AnswerSealed
 	AnswerFailed  // its storage has failed
-	AnswerDamaged // it knows of damage in its copy
+	AnswerDamaged // it is corrupt
 )
 
-// Answer is a replica's answer to an Append. End is set for OK, Gap and Busy only: a fenced or sealed replica tells no primary its end,
-// ever (INV-D10).
+// Answer is a replica's response to an append. End is set only for OK, Gap and Busy: a fenced or sealed replica never reports its end to a primary (INV-D10).
 type Answer struct {
 	Kind AnswerKind
 	End  storage.End
 }
 
-// AnswerTo maps what a replica's own append ended with to its answer. err nil means that the barrier has covered end; with an error, end is
-// the replica's own (queued) end. ok is false for errors that say nothing about the replica, such as bytes that did not verify or a call
-// that was given up: the primary treats them as a lost call.
+// AnswerTo maps the result of a local append to a response. If err is nil, end is durable; otherwise it is the replica's queued end. ok is false for errors unrelated to the replica's state, such as a corrupt or canceled request, which the primary treats as a lost call.
 func AnswerTo(err error, end storage.End) (a Answer, ok bool) {
 	switch {
 	case err == nil:
@@ -55,7 +52,7 @@ func AnswerTo(err error, end storage.End) (a Answer, ok bool) {
 	return Answer{}, false
 }
 
-// final is the reason why a replica that answered so is gone, or nil.
+// final returns the error for a permanent rejection, or nil.
 func (a Answer) final() error {
 	switch a.Kind {
 	case AnswerFenced:
@@ -70,15 +67,15 @@ func (a Answer) final() error {
 	return nil
 }
 
-// Verdict is what an answer means for the primary.
+// Verdict is the primary's next action after a response.
 type Verdict uint8
 
 // Verdicts.
 const (
-	VerdictCount Verdict = iota + 1 // OK: hand End to Primary.Confirm; Send has the next
-	VerdictShip                     // nothing is counted; Send has what is to be shipped again
-	VerdictPause                    // nothing to ship until the caller has waited a moment and called Resume
-	VerdictGone                     // final: hand Gone to Primary.Gone
+	VerdictCount Verdict = iota + 1 // pass End to Primary.Confirm, then call Send
+	VerdictShip                     // nothing was confirmed; call Send to resend
+	VerdictPause                    // back off, then call Resume
+	VerdictGone                     // permanent failure; call Primary.Gone
 )
 
 // Limits of one follower of one segment.
@@ -86,32 +83,30 @@ type Limits struct {
 	// Live is how many bytes may be appended and not yet confirmed before the follower leaves the live path: the primary then keeps no
 	// bytes in memory for it, and what it lacks is read from the primary's own log. 0: 8 MiB.
 	Live int64
-	// Calls is how many calls may be under way at once. 0: 2.
+	// Calls is the maximum number of calls in flight. Default 2.
 	Calls int
 }
 
 // followerMarks is how finely a Follower knows which bytes are confirmed: to 1/followerMarks of Limits.Live.
 const followerMarks = 32
 
-// mark says that the bytes below end are the first pos of the segment.
+// mark maps an end offset to the number of bytes below it.
 type mark struct {
 	end storage.End
 	pos int64
 }
 
-// Follower decides, in the primary, what to ship to one other replica of one segment next. It knows nothing of the bytes: the caller reads
-// them from memory if Keep made it hold them, else from its own log. A follower never blocks another, whatever it answers.
+// Follower tracks, on the primary, the replication progress of one other replica and decides what to send next. It holds no data: the caller reads batches from memory (see RetainFrom) or from its log. Followers never block each other.
 //
-// Its states: live; behind (more than Limits.Live is not confirmed: it catches up from the log, and is live again once less than half of
-// that is); paused (Busy, a lost call, or not opened yet: until Resume); gone (a final answer).
+// A follower is live, behind (more than Limits.Live is unconfirmed; it catches up from the log until half of that remains), paused (busy, unreachable or not yet opened; until Resume), or gone (permanently failed).
 type Follower struct {
 	limits    Limits
 	next      storage.End // everything appended lies below
 	pos       int64       // bytes appended
-	confirmed storage.End // the replica's own OK
-	sure      int64       // bytes below confirmed, at least
-	cursor    storage.End // everything below was shipped, or is there
-	attempt   uint32      // rises when cursor goes back: what older calls say about the cursor is past
+	confirmed storage.End // highest end that the replica acknowledged
+	sure      int64       // a lower bound
+	cursor    storage.End // everything below was sent or is already on the replica
+	attempt   uint32      // incremented on rewind, so that older calls do not move cursor
 	calls     int
 	opened    bool
 	paused    bool
@@ -121,14 +116,14 @@ type Follower struct {
 	head, n   int
 }
 
-// Call names one shipment that is under way.
+// Call identifies an append request in flight.
 type Call struct {
 	from, end storage.End
 	sure      storage.End // confirmed when it was sent
 	attempt   uint32
 }
 
-// NewFollower is a replica of a segment that begins at base, to which nothing was shipped yet.
+// NewFollower returns the state of an empty replica of a segment that starts at base.
 func NewFollower(base storage.Offset, limits Limits) *Follower {
 	if limits.Live <= 0 {
 		limits.Live = 8 << 20
@@ -140,7 +135,7 @@ func NewFollower(base storage.Offset, limits Limits) *Follower {
 	return &Follower{limits: limits, next: b, confirmed: b, cursor: b}
 }
 
-// Appended tells that the primary has taken a batch of bytes bytes, up to end. It costs nothing for a follower that is slow or dead.
+// Appended records that the primary accepted a batch of the given size, ending at end. It uses constant memory even if the follower is slow or down.
 func (f *Follower) Appended(end storage.End, bytes int64) {
 	if end <= f.next {
 		return
@@ -161,8 +156,7 @@ func (f *Follower) newest() mark { return f.marks[(f.head+f.n+followerMarks-1)%f
 // Opened tells that the replica has confirmed the opening of the segment, as an OK, Gap or Busy does too: from then on an Unknown is final.
 func (f *Follower) Opened() { f.opened = true }
 
-// Send returns what to ship next: whole batches from offset from, up to at most to. ok is false if there is nothing, if enough is under
-// way, or if the replica is paused or gone. It changes nothing: the caller says with Sent what it did ship.
+// Send returns the offsets to replicate next. ok is false if there are none, too many calls are in flight, or the follower is paused or gone. It changes no state; the caller reports what it sent with Sent.
 func (f *Follower) Send() (from storage.Offset, to storage.End, ok bool) {
 	if f.gone != nil || f.paused || f.calls >= f.limits.Calls || f.cursor >= f.next {
 		return 0, 0, false
@@ -170,7 +164,7 @@ func (f *Follower) Send() (from storage.Offset, to storage.End, ok bool) {
 	return f.cursor.Next(), f.next, true
 }
 
-// Sent tells that batches from from to end are on their way. Exactly one Answer or Lost follows for each call.
+// Sent records that the batches in [from, end) are in flight. Exactly one Answer or Lost must follow.
 func (f *Follower) Sent(from storage.Offset, end storage.End) Call {
 	f.calls++
 	if f.cursor == storage.EndBefore(from) {
@@ -179,8 +173,7 @@ func (f *Follower) Sent(from storage.Offset, end storage.End) Call {
 	return Call{from: storage.EndBefore(from), end: end, sure: f.confirmed, attempt: f.attempt}
 }
 
-// Answer takes the replica's answer to a call. With VerdictCount, a.End counts for the quorum: it is a durable end that the replica itself
-// returned as OK to an append of this segment.
+// Answer handles the replica's response to a call. On VerdictCount, a.End is durable on the replica and counts toward the quorum.
 func (f *Follower) Answer(c Call, a Answer) Verdict {
 	f.calls--
 	if f.gone != nil {
@@ -201,7 +194,7 @@ func (f *Follower) Answer(c Call, a Answer) Verdict {
 		return VerdictCount
 	case AnswerGap:
 		f.opened = true
-		if a.End < c.sure { // it answered this call after it had confirmed more than it has now
+		if a.End < c.sure { // the replica has lost data that it confirmed before this call
 			return f.end(fmt.Errorf("replica is at %d and had confirmed %d: %w", a.End, c.sure, storage.ErrConflict))
 		}
 		if current {
@@ -227,8 +220,7 @@ func (f *Follower) Answer(c Call, a Answer) Verdict {
 	return f.lost(current)
 }
 
-// Lost tells that a call ended without the replica's answer: it may have taken the batches or not. They are shipped again from what it
-// has confirmed, after Resume.
+// Lost records that a call got no response, so its outcome is unknown. After Resume, replication restarts from the confirmed end.
 func (f *Follower) Lost(c Call) Verdict {
 	f.calls--
 	if f.gone != nil {
@@ -248,7 +240,7 @@ func (f *Follower) lost(current bool) Verdict {
 	return VerdictShip
 }
 
-// back makes end the next thing to ship, or what is confirmed if that is more: an answer may be older than a confirmation.
+// back moves the send cursor back to end, but not below the confirmed end, because responses can be reordered.
 func (f *Follower) back(end storage.End) {
 	f.cursor = min(max(end, f.confirmed), f.next)
 	f.attempt++
@@ -259,7 +251,7 @@ func (f *Follower) end(why error) Verdict {
 	return VerdictGone
 }
 
-// Bound changes Limits.Live: who keeps bytes for many followers has room for all of them together only.
+// Bound changes Limits.Live, so that many followers can share one memory budget.
 func (f *Follower) Bound(live int64) {
 	f.limits.Live = live
 	f.measure()
@@ -285,8 +277,7 @@ func (f *Follower) measure() {
 	}
 }
 
-// Keep returns the offset from which on the primary holds the bytes in memory for this follower, and false if it needs none: it has left
-// the live path, or is gone.
+// Keep returns the first offset that the primary must keep in memory for this follower, or false if it is behind or gone.
 func (f *Follower) Keep() (storage.Offset, bool) {
 	return f.confirmed.Next(), f.gone == nil && !f.behind
 }
@@ -300,7 +291,7 @@ func (f *Follower) Behind() bool { return f.gone == nil && f.behind }
 // Paused reports whether nothing is shipped until Resume.
 func (f *Follower) Paused() bool { return f.gone == nil && f.paused }
 
-// Gone returns the final reason why nothing is shipped ever again, or nil.
+// Gone returns the error that permanently stopped replication, or nil.
 func (f *Follower) Gone() error { return f.gone }
 
 // Lag is how many bytes are appended and not confirmed, rounded up by at most 1/32 of Limits.Live.

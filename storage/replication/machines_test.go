@@ -92,8 +92,7 @@ func TestConfirmTakesNoMemory(t *testing.T) {
 	}
 }
 
-// TestSlowFollowerIsBounded: what the primary keeps in memory for a follower that answers nothing is at most the bound, and it comes back
-// to the live path by itself.
+// Memory retained for an unresponsive follower is bounded, and it returns to the live path automatically.
 func TestSlowFollowerIsBounded(t *testing.T) {
 	f := NewFollower(100, Limits{Live: 1000, Calls: 2})
 	end := storage.End(100)
@@ -135,8 +134,7 @@ func TestSlowFollowerIsBounded(t *testing.T) {
 	}
 }
 
-// TestLostConfirmedData: a replica that has less than it had confirmed before is no follower any more, and an answer that was overtaken
-// is no such case.
+// A reordered response must not be mistaken for data loss.
 func TestLostConfirmedData(t *testing.T) {
 	f := NewFollower(0, Limits{})
 	f.Appended(10, 1)
@@ -182,7 +180,7 @@ func TestAnswers(t *testing.T) {
 	}
 }
 
-// TestFencedReplicaTellsNoEnd: whatever an append to a fenced, sealed or dropped replica says, it gets no end.
+// The same holds for sealed and dropped replicas.
 func TestFencedReplicaTellsNoEnd(t *testing.T) {
 	inv.Covers(t, "INV-D10", "INV-S5", "INV-D7", "INV-D15", "INV-D12")
 	r := NewReplica(5)

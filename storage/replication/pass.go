@@ -7,71 +7,71 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Reason says why a pass is run. It is recorded with the seal.
+// Reason is why a segment is sealed. It is stored with the seal.
 type Reason string
 
 // Reasons.
 const (
 	ReasonSize            Reason = "size"             // the policy's segment_max_bytes
 	ReasonAge             Reason = "age"              // the policy's segment_max_age
-	ReasonRestart         Reason = "restart"          // the primary has another boot than the one recorded
-	ReasonPrimaryGone     Reason = "primary-gone"     // somebody could not reach the primary
-	ReasonFenced          Reason = "fenced"           // a replica is fenced while the record says open
-	ReasonFailed          Reason = "failed"           // a copy's storage has failed
+	ReasonRestart         Reason = "restart"          // the primary restarted
+	ReasonPrimaryGone     Reason = "primary-gone"     // the primary was reported unreachable
+	ReasonFenced          Reason = "fenced"           // a replica is fenced while the metadata says open
+	ReasonFailed          Reason = "failed"           // a replica's storage failed
 	ReasonNoQuorum        Reason = "no-quorum"        // the primary has an append that is older than the produce deadline
 	ReasonUnconfirmed     Reason = "unconfirmed"      // the open was not confirmed in time
 	ReasonDelete          Reason = "delete"           // the topic is being deleted
-	ReasonDrain           Reason = "drain"            // a member is to be left without open segments
-	ReasonUnderReplicated Reason = "under-replicated" // the set is smaller than wanted, and enough brokers are back
-	ReasonOperator        Reason = "operator"         // asked for by a person
-	ReasonFlush           Reason = "flush"            // everything is wanted in the bucket now
-	ReasonSplit           Reason = "split"            // the range's halves take its place
-	ReasonMerge           Reason = "merge"            // one range takes the place of this one and its other half
+	ReasonDrain           Reason = "drain"            // a replica's broker is draining
+	ReasonUnderReplicated Reason = "under-replicated" // the set is too small, and enough brokers are available
+	ReasonOperator        Reason = "operator"         // requested by an operator
+	ReasonFlush           Reason = "flush"            // a tiering flush
+	ReasonSplit           Reason = "split"            // the range is splitting
+	ReasonMerge           Reason = "merge"            // the range is merging with its sibling
 )
 
-// planned reports whether the primary is expected to be serving, so that asking it proves nothing.
+// planned reports whether the seal proceeds even if the primary is still serving.
 func (r Reason) planned() bool { return r != ReasonPrimaryGone }
 
-// Vote is the answer of a fenced, undamaged replica: its durable end, its data's length in bytes, and the running digest as received.
+// Vote is the fence response of an undamaged replica: its durable end, data size in bytes and running digest.
 type Vote struct {
 	End    storage.End
 	Bytes  int64
 	Digest storage.Digest
 }
 
-// Outcome is what a pass has found and made sure of: the values of the seal command.
+// Outcome is the result of the seal protocol: the values of the seal command.
 type Outcome struct {
 	Vote
-	Holder  storage.BrokerID   // whose answer it is
-	Holders []storage.BrokerID // who hold everything below End, durably, with that digest
+	Holder  storage.BrokerID   // the replica whose response was chosen
+	Holders []storage.BrokerID // replicas that durably hold all data below End, with that digest
 	Votes   int
 }
 
-// OrderKind is what a pass wants done.
+// OrderKind is an action that a Sealer requests.
 type OrderKind uint8
 
-// Orders. Each is answered by exactly one event that names the same broker, sooner or later; orders may be carried out in parallel.
+// Actions may run concurrently. The caller reports each result by calling exactly one of the methods listed.
 const (
-	OrderAsk    OrderKind = iota + 1 // read-only: are you there, do you serve this segment?       -> Answered or Unreachable
-	OrderDrain                       // best effort, to the primary: stop accepting, settle         -> Drained
-	OrderFence                       // fence durably, then vote                                    -> Voted, NoVote or Unreachable
+	OrderAsk    OrderKind = iota + 1 // probe whether the broker is up and serves the segment -> Answered or Unreachable
+	OrderDrain                       // best effort: stop the primary and finish its appends -> Drained
+	OrderFence                       // fence durably and report the end -> Voted, NoVote or Unreachable
 	OrderExtend                      // copy batches from Holder up to End onto Broker (recovered)  -> Extended or NotExtended
 	OrderSeal                        // record Outcome by compare-and-set                           -> Finish
-	OrderWait                        // blocked: tell what for, begin again later                   -> Retry
-	OrderStop                        // nothing to do: the primary serves                           -> none, the pass is over
-	OrderMore                        // enough to seal answer, but fewer than q: wait a while for more -> More (only after WaitForMore)
+	OrderWait                        // report why sealing is blocked, and back off -> Retry
+	OrderStop                        // the primary is serving; sealing is canceled
+	OrderMore                        // wait briefly for more replicas (see WaitForMore) -> More
 )
 
-// Order is one thing to do.
+// Order is an action for the caller to perform.
 type Order struct {
 	Kind    OrderKind
 	Broker  storage.BrokerID
 	Holder  storage.BrokerID
 	Outcome Outcome // OrderExtend: what to reach; OrderSeal: what to record
-	Blocked string  // OrderWait: by what, for people
+	Blocked string  // OrderWait: human-readable reason
 }
 
-// phase of a pass.
+// phase is a step of the seal protocol.
 type phase uint8
 
 const (
@@ -85,8 +85,7 @@ const (
 	phaseOver
 )
 
-// Pass is the only way to seal a segment. It asks, fences, takes the end from one vote among at least n-q+1, brings that end onto
-// min(q, votes) copies, and records it. It holds no state that a second pass, beside it or after it, would need.
+// Pass runs the seal protocol, the only way to seal a segment. With n replicas and a write quorum of q, it probes and fences the replicas, picks the highest end among at least n-q+1 fence responses, replicates it to min(q, responses) replicas, and records it in the metadata. Concurrent or later runs do not depend on its state.
 type Pass struct {
 	set    []storage.BrokerID // n = len(set)
 	q      int
@@ -96,25 +95,25 @@ type Pass struct {
 	waiting  map[storage.BrokerID]bool
 	answered map[storage.BrokerID]bool
 	votes    map[storage.BrokerID]Vote
-	lost     map[storage.BrokerID]bool // holders that could not ship: their vote does not count
+	lost     map[storage.BrokerID]bool // could not supply their data; their responses are ignored
 	holders  map[storage.BrokerID]bool
 	outcome  Outcome
 	faults   []string
-	gone     []storage.BrokerID // given up by an operator: each counts as a vote for the base
+	gone     []storage.BrokerID // by an operator; each counts as an empty replica
 	base     Vote
-	patient  bool                      // WaitForMore
+	patient  bool                      // see WaitForMore
 	waited   bool                      // in this attempt
-	overdue  bool                      // who has not voted had a fair chance
-	late     map[storage.BrokerID]bool // told to fence, and the pass went on without their votes
+	overdue  bool                      // the grace period for fence responses has expired
+	late     map[storage.BrokerID]bool // had not responded to the fence when the end was chosen
 	rules    rules
 }
 
-// NewPass begins a pass over the recorded set with the recorded q (INV-D11): never with what a policy says now.
+// NewPass returns a Sealer. set and q must come from the segment's metadata, never from the current policy (INV-D11).
 func NewPass(set []storage.BrokerID, q int, reason Reason) *Pass {
 	return &Pass{set: set, q: q, reason: reason}
 }
 
-// quorum is the number of votes that meets every set of q acknowledgements.
+// quorum returns the number of replicas that intersects every write quorum.
 func (p *Pass) quorum() int {
 	if p.rules.off(ruleSealQuorum) {
 		return max(1, len(p.set)-p.q)
@@ -122,18 +121,15 @@ func (p *Pass) quorum() int {
 	return len(p.set) - p.q + 1
 }
 
-// WaitForMore makes the pass order one wait for more answers (OrderMore) in each attempt in which enough to seal, but fewer than q, answer:
-// whoever comes back meanwhile makes the sealed end safer, for it is brought onto as many as min(q, votes) copies. Call it before Begin.
+// WaitForMore makes each attempt wait once (OrderMore) if enough replicas respond to seal but fewer than q. Replicas that return meanwhile make the sealed end more durable. Call it before Begin.
 func (p *Pass) WaitForMore() { p.patient = true }
 
-// GiveUp makes the given members of the set count as votes for the base, by an operator's order: their brokers are gone for good. What only they
-// held is lost; the outcome is the highest end of the others, or the base if there are none. They are neither asked nor extended. All others must
-// vote: whoever is only away may hold what was acknowledged. Call it before Begin.
+// GiveUp treats replicas that an operator declared permanently lost as empty, and does not contact them. Data that only they held is lost. The outcome is the highest end among the others, or base if there are none. All others must respond, because an offline replica may hold acknowledged data. Call it before Begin.
 func (p *Pass) GiveUp(gone []storage.BrokerID, base storage.Offset) {
 	p.gone, p.base = gone, Vote{End: storage.EndBefore(base)}
 }
 
-// needed is how many answers and votes of the rest are needed.
+// needed returns how many surviving replicas must respond.
 func (p *Pass) needed() int {
 	if len(p.gone) > 0 && !p.rules.off(ruleGoneNeedsRest) {
 		return len(p.rest())
@@ -141,12 +137,12 @@ func (p *Pass) needed() int {
 	return p.quorum() - len(p.gone)
 }
 
-// rest is the set without who was given up.
+// rest returns the replicas that were not declared lost.
 func (p *Pass) rest() []storage.BrokerID {
 	return slices.DeleteFunc(slices.Clone(p.set), func(b storage.BrokerID) bool { return slices.Contains(p.gone, b) })
 }
 
-// Begin returns the first orders.
+// Begin starts an attempt and returns its first actions.
 func (p *Pass) Begin() []Order {
 	p.phase, p.waited = phaseAsk, false
 	p.answered, p.votes = map[storage.BrokerID]bool{}, map[storage.BrokerID]Vote{}
@@ -174,7 +170,7 @@ func (p *Pass) toAll(k OrderKind, to []storage.BrokerID) []Order {
 	return out
 }
 
-// Answered: the broker is there. serving: it is this segment's primary under the recorded boot and its quorum is up.
+// Answered handles a probe response. serving is true if b is the segment's primary, has not restarted, and has a quorum.
 func (p *Pass) Answered(b storage.BrokerID, serving bool) []Order {
 	if p.phase != phaseAsk || !p.waiting[b] {
 		return nil
@@ -182,7 +178,7 @@ func (p *Pass) Answered(b storage.BrokerID, serving bool) []Order {
 	delete(p.waiting, b)
 	p.answered[b] = true
 	if serving && !p.reason.planned() {
-		p.phase = phaseOver // suspicion is advice; an answer counts (INV-S7)
+		p.phase = phaseOver // a response overrides the suspicion (INV-S7)
 		return []Order{{Kind: OrderStop}}
 	}
 	return p.asked()
@@ -192,8 +188,8 @@ func (p *Pass) asked() []Order {
 	if len(p.waiting) > 0 {
 		return nil
 	}
-	if len(p.answered) < p.needed() { // nobody is fenced unless the answers are together (INV-S6)
-		return p.wait(fmt.Sprintf("%d of %d replicas answer, %d are needed", len(p.answered), len(p.set), p.needed()))
+	if len(p.answered) < p.needed() { // fence only if a seal quorum is reachable (INV-S6)
+		return p.wait(fmt.Sprintf("%d of %d replicas are reachable, %d are needed", len(p.answered), len(p.set), p.needed()))
 	}
 	if p.patient && !p.waited && len(p.answered) < min(p.q, len(p.rest())) {
 		p.phase, p.waited = phaseMore, true
@@ -202,7 +198,7 @@ func (p *Pass) asked() []Order {
 	return p.drain()
 }
 
-// More: the wait that OrderMore asked for is over. Who has not answered is asked once more, then the pass goes on with whoever is there.
+// More ends the wait for OrderMore. It probes the missing replicas once more before sealing continues.
 func (p *Pass) More() []Order {
 	if p.phase != phaseMore {
 		return nil
@@ -219,7 +215,7 @@ func (p *Pass) drain() []Order {
 	return p.toAll(OrderDrain, p.set[:1])
 }
 
-// Drained: the primary has stopped accepting, or did not answer in time; either will do.
+// Drained continues after the primary has drained or timed out. Both are safe.
 func (p *Pass) Drained(b storage.BrokerID) []Order {
 	if p.phase != phaseDrain || !p.waiting[b] {
 		return nil
@@ -235,13 +231,13 @@ func (p *Pass) fence() []Order {
 			to = append(to, b)
 		}
 	}
-	if len(to) == 0 { // everybody was given up
+	if len(to) == 0 { // all replicas were declared lost
 		return p.choose()
 	}
 	return p.toAll(OrderFence, to)
 }
 
-// Voted: the replica is durably fenced and this is its vote.
+// Voted handles the response of a durably fenced replica.
 func (p *Pass) Voted(b storage.BrokerID, v Vote) []Order {
 	if p.phase == phaseExtend && p.late[b] {
 		return p.joins(b, v)
@@ -260,7 +256,7 @@ func (p *Pass) Voted(b storage.BrokerID, v Vote) []Order {
 	return p.voted()
 }
 
-// NoVote: the replica answered but knows of damage, or has failed: it fills no quorum (INV-S17).
+// NoVote handles a fence response from a damaged or failed replica, which does not count toward the quorum (INV-S17).
 func (p *Pass) NoVote(b storage.BrokerID, why error) []Order {
 	if p.phase != phaseFence || !p.waiting[b] {
 		return nil
@@ -273,13 +269,13 @@ func (p *Pass) NoVote(b storage.BrokerID, why error) []Order {
 	return p.voted()
 }
 
-// Unreachable: the broker did not answer the order.
+// Unreachable handles a probe or fence request that got no response.
 func (p *Pass) Unreachable(b storage.BrokerID) []Order {
 	if !p.waiting[b] {
 		return nil
 	}
 	delete(p.waiting, b)
-	p.faults = append(p.faults, fmt.Sprintf("%s does not answer", b))
+	p.faults = append(p.faults, fmt.Sprintf("%s is unreachable", b))
 	switch p.phase {
 	case phaseAsk:
 		return p.asked()
@@ -297,7 +293,7 @@ func (p *Pass) voted() []Order {
 	return p.choose()
 }
 
-// joins takes a vote that came after the end was chosen: its copy may hold that end, too, where another one can't be extended. The end stays.
+// joins handles a fence response that arrives after the end was chosen. The end does not change, but the replica can substitute for one that cannot be extended.
 func (p *Pass) joins(b storage.BrokerID, v Vote) []Order {
 	delete(p.late, b)
 	p.votes[b] = v
@@ -309,11 +305,10 @@ func (p *Pass) joins(b storage.BrokerID, v Vote) []Order {
 		p.waiting[b] = true
 		return []Order{{Kind: OrderExtend, Broker: b, Holder: p.outcome.Holder, Outcome: p.outcome}}
 	}
-	return nil // cut to the end when it is completed
+	return nil // the replica is truncated when it is sealed locally
 }
 
-// Overdue: whoever was told to fence had a fair chance to vote. The pass goes on without the rest as soon as those who voted can hold the end as safely as
-// all could. A vote that comes late may still help to hold it. It may be told at any time.
+// Overdue ends the grace period for fence responses. Sealing then continues as soon as the responders can store the end as durably as the full set could. Late responses are still used. It may be called at any time.
 func (p *Pass) Overdue() []Order {
 	if p.phase != phaseFence || p.overdue {
 		return nil
@@ -322,16 +317,16 @@ func (p *Pass) Overdue() []Order {
 	return p.voted()
 }
 
-// enough reports whether the votes will do although others are outstanding: they meet every quorum, and q copies can hold the end.
+// enough reports whether the grace period is over and the responders both intersect every write quorum and can hold q replicas.
 func (p *Pass) enough() bool {
 	return p.overdue && len(p.votes) >= max(p.needed(), min(p.q, len(p.rest())))
 }
 
-// choose takes end, bytes and digest from the one vote with the highest end (INV-S3) and has it brought onto enough copies.
+// choose takes end, size and digest from the fence response with the highest end (INV-S3), and requests that shorter replicas be extended.
 func (p *Pass) choose() []Order {
 	votes := 0
 	p.outcome = Outcome{}
-	for _, b := range p.set { // in the set's order, so that equal votes choose the same holder
+	for _, b := range p.set { // in set order, so that ties are deterministic
 		v, ok := p.votes[b]
 		if !ok || p.lost[b] {
 			continue
@@ -342,7 +337,7 @@ func (p *Pass) choose() []Order {
 	}
 	p.outcome.Votes = votes
 	if votes < p.needed() {
-		return p.wait(fmt.Sprintf("%d of %d replicas vote, %d are needed %v", votes, len(p.set), p.needed(), p.faults))
+		return p.wait(fmt.Sprintf("%d of %d replicas confirmed the fence, %d are needed %v", votes, len(p.set), p.needed(), p.faults))
 	}
 	if votes == 0 {
 		p.outcome.Vote = p.base
@@ -368,7 +363,7 @@ func (p *Pass) choose() []Order {
 	return out
 }
 
-// Extended: the replica has everything below the end, durably; digest is what it computed as received.
+// Extended records that b durably holds all data below end, with the digest that it computed.
 func (p *Pass) Extended(b storage.BrokerID, end storage.End, digest storage.Digest) []Order {
 	if p.phase != phaseExtend || !p.waiting[b] {
 		return nil
@@ -377,13 +372,12 @@ func (p *Pass) Extended(b storage.BrokerID, end storage.End, digest storage.Dige
 	if end == p.outcome.End && digest == p.outcome.Digest {
 		p.holders[b] = true
 	} else {
-		p.faults = append(p.faults, fmt.Sprintf("%s has other bytes below %d than %s", b, end, p.outcome.Holder))
+		p.faults = append(p.faults, fmt.Sprintf("the data of %s below %d differs from that of %s", b, end, p.outcome.Holder))
 	}
 	return p.extended()
 }
 
-// NotExtended: the copy from holder onto b failed. holderFailed: the holder could not ship verified batches up to its end, and loses its vote. An answer
-// about a holder that has lost its vote meanwhile says nothing about the next one, from which b is being extended by then.
+// NotExtended handles a failed copy from holder to b. If holderFailed, the holder could not supply valid batches, so its response is discarded and the end is chosen again. Results for a previous holder are ignored.
 func (p *Pass) NotExtended(b, holder storage.BrokerID, holderFailed bool) []Order {
 	if p.phase != phaseExtend || !p.waiting[b] || holder != p.outcome.Holder {
 		return nil
@@ -411,7 +405,7 @@ func (p *Pass) extended() []Order {
 	if len(p.waiting) > 0 {
 		return nil
 	}
-	return p.wait(fmt.Sprintf("%d copies hold everything below %d, %d are needed %v",
+	return p.wait(fmt.Sprintf("%d replicas hold all data below %d, %d are needed %v",
 		len(p.holders), p.outcome.End, min(p.q, p.outcome.Votes), p.faults))
 }
 
@@ -421,7 +415,7 @@ func (p *Pass) wait(by string) []Order {
 	return []Order{{Kind: OrderWait, Blocked: by}}
 }
 
-// Retry begins again after OrderWait: everything is asked anew, for an answer may be old.
+// Retry starts over after OrderWait, because earlier responses may be stale.
 func (p *Pass) Retry() []Order {
 	if p.phase != phaseWait {
 		return nil
@@ -429,12 +423,12 @@ func (p *Pass) Retry() []Order {
 	return p.Begin()
 }
 
-// Finish: the seal was recorded, or a racer's was found recorded. The pass is over.
+// Finish ends the protocol after this or a concurrent seal was recorded.
 func (p *Pass) Finish() {
 	p.phase = phaseOver
 }
 
-// Over reports whether the pass has ended.
+// Over reports whether the protocol has ended.
 func (p *Pass) Over() bool { return p.phase == phaseOver }
 
 // Waiting returns the brokers whose answer is outstanding, in the set's order.

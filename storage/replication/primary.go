@@ -1,11 +1,8 @@
-// Package replication holds the decisions of the append path and of sealing, as state machines without I/O, clock, randomness or
-// goroutine: a message comes in, orders come out. services/replica and services/coordinator carry the orders out.
+// Package replication implements quorum replication and the seal protocol as state machines without I/O, clocks, randomness or goroutines. Events go in and actions come out; services/replica and services/coordinator perform the actions.
 //
-// Primary assigns offsets and counts ends; Follower says what to ship to one other replica next; Replica is what one broker's copy takes,
-// answers and votes; Pass seals. The simulator of this package's tests runs the four on brokers that crash, lie and lose disks.
+// Primary assigns offsets and advances the committed end. Follower decides what to send to one other replica. Replica is the protocol state of a local replica. Sealer seals a segment. The tests simulate all four on brokers that crash and lose or corrupt their disks.
 //
-// A machine is owned by one goroutine (or guarded by one lock) at a time. Of these only a Replica stands for what is on disk: a Primary and
-// its Followers end with their boot, and a Pass may be begun again from nothing at any time, by anyone, any number of times.
+// None is safe for concurrent use. Only Replica reflects durable state: a Primary and its Followers end with the process, and any broker may start a new Sealer at any time.
 package replication
 
 import (
@@ -24,15 +21,14 @@ type Primary struct {
 	next      storage.Offset
 	ends      []storage.End // what each member of set has confirmed to an append of this segment
 	committed storage.End
-	gone      []error       // why a member never confirms again; nil while it may
+	gone      []error       // each member's permanent failure, or nil
 	late      bool          // the oldest append that is not committed is older than the produce deadline
 	scratch   []storage.End // Confirm sorts here
 	stopped   error
 	rules     rules
 }
 
-// NewPrimary is the primary of a segment that begins at base. boot is this process's; recorded is the one in the segment's record. It
-// fails with storage.ErrStaleBoot if they differ.
+// NewPrimary returns the primary of a segment that starts at base. It fails with storage.ErrStaleBoot if this process's boot differs from the one recorded in the segment's metadata.
 func NewPrimary(set []storage.BrokerID, q int, base storage.Offset, boot, recorded storage.Boot) (*Primary, error) {
 	return newPrimary(set, q, base, boot, recorded, 0)
 }
@@ -64,7 +60,7 @@ func (p *Primary) Take(n uint32) (storage.Offset, error) {
 		return 0, p.stopped
 	}
 	if n == 0 {
-		return 0, fmt.Errorf("a batch of no records takes no offset: %w", storage.ErrInvalid)
+		return 0, fmt.Errorf("batch has no records: %w", storage.ErrInvalid)
 	}
 	if p.next > storage.MaxOffset-storage.Offset(n) {
 		return 0, fmt.Errorf("offset %d: %w", p.next, storage.ErrTooLarge)
@@ -74,11 +70,10 @@ func (p *Primary) Take(n uint32) (storage.Offset, error) {
 	return base, nil
 }
 
-// GiveBack takes back the newest Take, whose append was refused before anything was queued.
+// GiveBack undoes the last AssignOffsets, after its append was rejected without being queued.
 func (p *Primary) GiveBack(base storage.Offset) { p.next = base }
 
-// Confirm counts an end that member has returned as OK to an append of this segment, and returns the committed end. An end beyond
-// what was assigned means that somebody else appends: the primary stops, and a pass is due.
+// Confirm records a member's acknowledged end and returns the committed end. An end past the assigned offsets implies another writer, so the primary stops and the segment must be sealed.
 func (p *Primary) Confirm(member storage.BrokerID, end storage.End) storage.End {
 	i := slices.Index(p.set, member)
 	if i < 0 {
@@ -101,24 +96,21 @@ func (p *Primary) Confirm(member storage.BrokerID, end storage.End) storage.End 
 	return p.committed
 }
 
-// Gone tells that member never confirms again: what Follower.Gone says of another replica, or what this broker's own append failed with.
-// What it has confirmed stays counted. The first reason stays.
+// Gone records that a member, possibly this broker, has permanently failed. Its earlier acknowledgements still count. The first error is kept.
 func (p *Primary) Gone(member storage.BrokerID, why error) {
 	if i := slices.Index(p.set, member); i >= 0 && p.gone[i] == nil {
 		p.gone[i] = why
 	}
 }
 
-// Late tells that the oldest append that is not committed is older than the produce deadline: a partition may have cut only this broker,
-// so it asks for a pass itself. Progress takes that back.
+// Late records that an uncommitted append has exceeded the produce deadline. A network partition may affect only this broker, so it requests the seal itself. Commit progress clears the condition.
 func (p *Primary) Late() {
 	if p.committed < storage.EndBefore(p.next) {
 		p.late = true
 	}
 }
 
-// Due says whether a pass is due, and why. urgent: without one, nothing more is taken or committed here; else the quorum is up and the segment may
-// be rolled when it suits.
+// Due reports whether and why the segment should be sealed. If urgent, no append can commit; otherwise the quorum is intact and the segment can be rolled later.
 func (p *Primary) Due() (why Reason, urgent, due bool) {
 	left := 0
 	for _, g := range p.gone {
@@ -134,7 +126,7 @@ func (p *Primary) Due() (why Reason, urgent, due bool) {
 	switch {
 	case errors.Is(p.stopped, storage.ErrStorageFailed):
 		return ReasonFailed, true, true
-	case p.stopped != nil: // fenced here, or somebody else extends these replicas
+	case p.stopped != nil: // fenced locally, or there is another writer
 		return ReasonFenced, true, true
 	case left < p.q:
 		return why, true, true
@@ -144,12 +136,12 @@ func (p *Primary) Due() (why Reason, urgent, due bool) {
 	return why, false, why != ""
 }
 
-// Stop makes every later Take fail with err. The first reason stays.
+// Stop makes later AssignOffsets calls fail with err. The first error is kept.
 func (p *Primary) Stop(err error) {
 	if p.stopped == nil {
 		p.stopped = err
 	}
 }
 
-// Stopped returns why the primary takes nothing more, or nil.
+// Stopped returns the error passed to Stop, or nil.
 func (p *Primary) Stopped() error { return p.stopped }

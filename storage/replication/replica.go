@@ -11,19 +11,19 @@ type State uint8
 
 // States. The zero Replica is absent.
 const (
-	StateAbsent  State = iota // it was never told to open the segment
-	StateOpen                 // takes appends
-	StateFenced               // takes only what a pass brings
-	StateSealed               // for ever
-	StateDropped              // removed because of a recorded fact
+	StateAbsent  State = iota // never opened
+	StateOpen                 // accepts appends
+	StateFenced               // accepts only batches from the seal protocol
+	StateSealed               // immutable
+	StateDropped              // removed as instructed by the metadata
 )
 
-// String is the state's name for people.
+// String returns the state's name.
 func (s State) String() string {
 	return [...]string{"absent", "open", "fenced", "sealed", "dropped"}[s]
 }
 
-// Origin says who extends a replica.
+// Origin is the source of an append.
 type Origin uint8
 
 // Origins.
@@ -32,21 +32,19 @@ const (
 	FromPass                      // a recovered batch: only onto a fenced one
 )
 
-// Step is what to do with a batch that a replica does not refuse.
+// Step is the next action for an accepted batch.
 type Step uint8
 
 // Steps.
 const (
-	StepQueue Step = iota + 1 // hand it to the journal, then call Queued; it is answered behind its barrier
-	StepWait                  // a replay: answer when a barrier has covered the end that the answer names
-	StepNow                   // a replay that is durable: answer at once
+	StepQueue Step = iota + 1 // journal it and call Extended; acknowledge once durable
+	StepWait                  // a retry; acknowledge once its end is durable
+	StepNow                   // a retry that is already durable; acknowledge immediately
 )
 
-// Replica is the durable protocol state of one broker's copy of one segment: what it takes, what it answers, when it may vote. It is told
-// what was queued to the journal and what the barrier has covered; it holds no bytes. Two ends differ: Queued is what was handed to the
-// journal in order, Durable is what a barrier has covered; only the second is ever answered.
+// Replica is the protocol state of one local segment replica. It decides which appends, fences and seals to accept, and holds no data. It tracks two ends: Queued was passed to the journal, and Durable was fsynced. Only durable data is acknowledged.
 //
-// A crash ends it. RecoverReplica makes it again from what the journal and the newest checkpoint tell.
+// After a crash, RecoverReplica rebuilds it from the journal and the latest checkpoint.
 type Replica struct {
 	state        State // as queued
 	queued       storage.End
@@ -55,9 +53,9 @@ type Replica struct {
 	fenceDurable bool
 	recovering   bool // what was replayed may live in the page cache only
 	unverified   bool // restarted, and its bytes were not read since
-	restarted    bool // of an earlier boot, and did not rejoin: no append
-	sealing      bool // closed for a pass's batches
-	cutting      bool // a cut was queued and not carried out
+	restarted    bool // opened before a restart and not rejoined; rejects appends
+	sealing      bool // rejects recovered batches
+	cutting      bool // a truncation is queued but not applied
 	damaged      error
 	rules        rules
 }
@@ -67,8 +65,7 @@ func NewReplica(base storage.Offset) Replica {
 	return Replica{state: StateOpen, queued: storage.EndBefore(base), durable: storage.EndBefore(base)}
 }
 
-// RecoverReplica is an unsealed replica as recovery finds it: end is its checkpointed end extended by the journal. It answers nothing until
-// Checkpointed, votes and takes a pass's batches only once Verified, and takes appends only once it did Rejoin.
+// RecoverReplica returns an unsealed replica after recovery, where end includes the replayed journal entries. It serves nothing until Checkpointed, takes part in sealing only after Verified, and accepts appends only after Rejoin.
 func RecoverReplica(end storage.End, fenced bool, damaged error) Replica {
 	r := Replica{state: StateOpen, queued: end, durable: end, openDurable: true, recovering: true, unverified: true, restarted: true,
 		damaged: damaged}
@@ -78,15 +75,13 @@ func RecoverReplica(end storage.End, fenced bool, damaged error) Replica {
 	return r
 }
 
-// Checkpointed tells that the recovery checkpoint is durable: everything that was replayed survives the next power cut (INV-D12).
+// Checkpointed records that the recovery checkpoint is durable, so the replayed data survives a power loss (INV-D12).
 func (r *Replica) Checkpointed() { r.recovering = false }
 
-// Verified tells that a restarted replica's bytes were read and verify up to its end.
+// Verified records that a restarted replica's data was verified up to its end.
 func (r *Replica) Verified() { r.unverified = false }
 
-// Rejoin lets a verified replica of an earlier boot take its primary's appends again: a restarted follower goes on where its durable end
-// is. It is only for a replica whose primary is another broker, because a primary's boot has passed. Errors: storage.ErrUnknownSegment,
-// ErrSealed, ErrDamaged, ErrFenced, ErrStaleBoot (not verified), ErrUnavailable (recovering).
+// Rejoin lets a restarted, verified follower accept appends again from its durable end. It must not be used on the primary, which never resumes a segment after a restart. Errors: storage.ErrUnknownSegment, ErrSealed, ErrDamaged, ErrFenced, ErrStaleBoot (not verified), ErrUnavailable (recovering).
 func (r *Replica) Rejoin() error {
 	switch {
 	case r.state == StateAbsent, r.state == StateDropped:
@@ -106,7 +101,7 @@ func (r *Replica) Rejoin() error {
 	return nil
 }
 
-// Damage tells of damage in this copy. It stays: the replica neither takes nor votes nor is a source again. The first reason stays.
+// Damage permanently marks the replica as corrupt, which excludes it from appends, seal quorums and repair. The first error is kept.
 func (r *Replica) Damage(why error) {
 	if r.damaged == nil {
 		r.damaged = why
@@ -116,7 +111,7 @@ func (r *Replica) Damage(why error) {
 // State is the state as queued.
 func (r *Replica) State() State { return r.state }
 
-// Queued is the replica's own end: of what was handed to the journal.
+// Queued returns the end of the data passed to the journal.
 func (r *Replica) Queued() storage.End { return r.queued }
 
 // Durable is the end that a barrier has covered.
@@ -131,12 +126,10 @@ func (r *Replica) Unverified() bool { return r.unverified }
 // OpenDurable reports whether the open entry's barrier has returned.
 func (r *Replica) OpenDurable() bool { return r.openDurable }
 
-// Cutting reports whether a queued cut was not carried out yet.
+// Cutting reports whether a truncation is queued but not yet applied.
 func (r *Replica) Cutting() bool { return r.cutting }
 
-// Take says what to do with whole batches from first to end. A refusal is storage.ErrUnknownSegment, ErrFenced, ErrSealed, ErrDamaged,
-// ErrGap (they do not begin at the replica's own end), ErrStaleBoot (restarted and not verified since), ErrConflict (a pass's batches onto a
-// replica that is not fenced) or ErrUnavailable (recovering, or being sealed); nothing has changed then, and AnswerTo has the answer.
+// Take decides how to handle the batches in [first, end). Errors leave the state unchanged, and AnswerTo maps them to responses: storage.ErrUnknownSegment, ErrFenced, ErrSealed, ErrDamaged, ErrGap (not at the replica's end), ErrStaleBoot (restarted), ErrConflict (recovered batches on an unfenced replica), ErrUnavailable (recovering or being sealed).
 func (r *Replica) Take(from Origin, first storage.Offset, end storage.End) (Step, error) {
 	if r.state == StateAbsent && from == FromPrimary && r.rules.off(ruleNoCreate) {
 		*r = Replica{state: StateOpen, queued: storage.EndBefore(first), durable: storage.EndBefore(first), rules: r.rules}
@@ -156,7 +149,7 @@ func (r *Replica) Take(from Origin, first storage.Offset, end storage.End) (Step
 	return r.Replayed(end), nil
 }
 
-// Replayed is how an OK that names end is given: it waits for the barrier of that end (INV-D15).
+// Replayed decides when to acknowledge a retried append: not before end is durable (INV-D15).
 func (r *Replica) Replayed(end storage.End) Step {
 	if end > r.durable && !r.rules.off(ruleReplayWaits) {
 		return StepWait
@@ -188,17 +181,16 @@ func (r *Replica) refuses(from Origin) error {
 	return nil
 }
 
-// Extended tells that batches up to end were handed to the journal, behind everything before.
+// Extended records that batches up to end were queued in the journal.
 func (r *Replica) Extended(end storage.End) { r.queued = end }
 
-// Barrier tells that everything below end is durable, the open entry too.
+// Barrier records that the open entry and all data below end are durable.
 func (r *Replica) Barrier(end storage.End) {
 	r.durable = max(r.durable, end)
 	r.openDurable = true
 }
 
-// Fence says whether a fence entry is to be handed to the journal, behind every append taken before; then call FenceQueued. false, nil: it
-// is fenced durably already. Errors: storage.ErrUnknownSegment, ErrSealed, ErrUnavailable (recovering).
+// Fence reports whether the caller must journal a fence entry, after all earlier appends, and then call FenceQueued. It returns false if the replica is already durably fenced. Errors: storage.ErrUnknownSegment, ErrSealed, ErrUnavailable (recovering).
 func (r *Replica) Fence() (queue bool, err error) {
 	switch {
 	case r.state == StateAbsent, r.state == StateDropped:
@@ -211,14 +203,13 @@ func (r *Replica) Fence() (queue bool, err error) {
 	return !r.fenceDurable, nil
 }
 
-// FenceQueued tells that the fence entry was handed to the journal: no append is taken from here on.
+// FenceQueued records that the fence entry was queued. Later appends are rejected.
 func (r *Replica) FenceQueued() { r.state = max(r.state, StateFenced) }
 
-// FenceBarrier tells that the fence survives a crash.
+// FenceBarrier records that the fence is durable.
 func (r *Replica) FenceBarrier() { r.fenceDurable = true }
 
-// Vote returns nil if the replica may vote now, with its queued end, which is then durable too. Errors: storage.ErrDamaged,
-// ErrUnknownSegment, ErrSealed, ErrConflict (not durably fenced), ErrStaleBoot (to be verified first), ErrUnavailable (something is under way).
+// Vote returns nil if the replica may report its queued end in a fence response; that end is then durable. Errors: storage.ErrDamaged, ErrUnknownSegment, ErrSealed, ErrConflict (not durably fenced), ErrStaleBoot (not verified), ErrUnavailable (a change is in progress).
 func (r *Replica) Vote() error {
 	switch {
 	case r.state == StateAbsent, r.state == StateDropped:
@@ -232,16 +223,14 @@ func (r *Replica) Vote() error {
 	case r.unverified:
 		return fmt.Errorf("replica was not verified since the restart: %w", storage.ErrStaleBoot)
 	case r.cutting || r.durable != r.queued:
-		return fmt.Errorf("another pass is changing the replica: %w", storage.ErrUnavailable)
+		return fmt.Errorf("a concurrent seal is changing the replica: %w", storage.ErrUnavailable)
 	case r.recovering && !r.rules.off(ruleCheckpointFirst):
 		return fmt.Errorf("replica is being recovered: %w", storage.ErrUnavailable)
 	}
 	return nil
 }
 
-// BeginSeal closes the replica for a pass's batches, to be sealed at end; EndSeal or AbortSeal follows. again: it is sealed already, and
-// the caller compares the values. Errors: storage.ErrUnknownSegment, ErrDamaged, ErrConflict (not durably fenced), ErrUnavailable (another
-// seal, or recovering), ErrGap (shorter than end).
+// BeginSeal blocks recovered batches in preparation for sealing at end. EndSeal or AbortSeal must follow. If again is true, the replica is already sealed and the caller compares the values. Errors: storage.ErrUnknownSegment, ErrDamaged, ErrConflict (not durably fenced), ErrUnavailable (concurrent seal, or recovering), ErrGap (shorter than end).
 func (r *Replica) BeginSeal(end storage.End) (again bool, err error) {
 	switch {
 	case r.state == StateAbsent, r.state == StateDropped:
@@ -254,29 +243,29 @@ func (r *Replica) BeginSeal(end storage.End) (again bool, err error) {
 		return false, fmt.Errorf("replica is being recovered: %w", storage.ErrUnavailable)
 	case r.state != StateFenced || !r.fenceDurable:
 		return false, fmt.Errorf("replica is not fenced: %w", storage.ErrConflict)
-	case r.sealing: // by a call that gave up while its entry was under way
-		return false, fmt.Errorf("another seal is under way: %w", storage.ErrUnavailable)
+	case r.sealing: // left by a call that was canceled with its entry in flight
+		return false, fmt.Errorf("another seal is in progress: %w", storage.ErrUnavailable)
 	case r.queued < end:
-		return false, fmt.Errorf("copy ends at %d: %w", r.queued, storage.ErrGap)
+		return false, fmt.Errorf("replica ends at %d: %w", r.queued, storage.ErrGap)
 	}
 	r.sealing = true
 	return false, nil
 }
 
-// AbortSeal opens the replica for a pass's batches again: the seal failed before its entry was handed to the journal.
+// AbortSeal undoes BeginSeal after a seal failed before its entry was queued.
 func (r *Replica) AbortSeal() { r.sealing = false }
 
-// CutQueued tells that a cut to end was handed to the journal.
+// CutQueued records that a truncation to end was queued.
 func (r *Replica) CutQueued(end storage.End) { r.queued, r.cutting = end, true }
 
-// CutBarrier tells that the cut to end survives a crash. It is the one way in which a durable end falls, on a fenced replica only.
+// CutBarrier records that the truncation is durable. This is the only way the durable end decreases, and only on a fenced replica.
 func (r *Replica) CutBarrier(end storage.End) { r.durable = end }
 
-// CutDone tells that the cut was carried out.
+// CutDone records that the file was truncated.
 func (r *Replica) CutDone() { r.cutting = false }
 
-// EndSeal tells that the sealed entry is durable.
+// EndSeal records that the sealed entry is durable.
 func (r *Replica) EndSeal() { r.state = StateSealed }
 
-// Drop tells that a dropped entry was handed to the journal.
+// Drop records that a dropped entry was queued.
 func (r *Replica) Drop() { r.state = StateDropped }

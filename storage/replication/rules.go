@@ -9,13 +9,13 @@ const (
 	ruleQuorumOfAcks    rules = 1 << iota // an ack needs q confirmed ends, not q-1
 	ruleRecordedBoot                      // a segment is served only under the boot that opened it
 	ruleFencedSaysNoEnd                   // a fenced replica reports no end to a primary
-	ruleReplayWaits                       // a replayed append is answered behind the barrier of the end it names
+	ruleReplayWaits                       // a retried append is acknowledged only once durable
 	ruleNoCreate                          // an append creates no replica
-	ruleCheckpointFirst                   // a recovered replica answers nothing before its recovery checkpoint
-	ruleSealQuorum                        // a seal needs n-q+1 votes
-	ruleDamagedNoVote                     // the answer of a damaged replica fills no quorum
-	rulePassEnds                          // the primary is one voter among n and proposes no end
-	ruleGoneNeedsRest                     // where replicas are given up, all others vote
+	ruleCheckpointFirst                   // a recovered replica serves nothing before its recovery checkpoint
+	ruleSealQuorum                        // a seal needs n-q+1 fence responses
+	ruleDamagedNoVote                     // a damaged replica does not count toward the seal quorum
+	rulePassEnds                          // the primary's response alone does not determine the end
+	ruleGoneNeedsRest                     // if replicas are declared lost, all others must respond
 )
 
 // off reports whether a rule is switched off.

@@ -16,8 +16,7 @@ import (
 
 var rewrite = flag.Bool("rewrite", false, "write what the machines say now into testdata/*.txt; read the difference")
 
-// TestScripts runs the interaction scripts: what the machines of a segment are told line by line, and what they say to it. A script is
-// made of blocks: commands, a line of dashes, and the answers. Lines that begin with # are for the reader.
+// TestScripts runs the interaction scripts. Each block has commands, a line of dashes and the expected output. Lines starting with # are comments.
 func TestScripts(t *testing.T) {
 	files, err := filepath.Glob("testdata/*.txt")
 	if err != nil || len(files) == 0 {

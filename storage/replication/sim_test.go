@@ -47,7 +47,7 @@ func replay(t *testing.T, cfg simConfig, seed uint64) {
 	}
 }
 
-// TestSimulation runs thousands of seeded histories, and looks after each step for what must never happen.
+// TestSimulation runs thousands of seeded histories and checks the invariants after each step.
 func TestSimulation(t *testing.T) {
 	inv.Covers(t, "INV-D1", "INV-D2", "INV-D3", "INV-D4", "INV-D5", "INV-D7", "INV-D9", "INV-D10", "INV-D11", "INV-D12", "INV-D15",
 		"INV-S1", "INV-S3", "INV-S5", "INV-S6", "INV-S7", "INV-S8", "INV-S9", "INV-S10", "INV-S11", "INV-S12", "INV-S13", "INV-S14",
@@ -91,7 +91,6 @@ func TestSimulation(t *testing.T) {
 	}
 }
 
-// TestSameSeedSameTrace holds the simulator to its promise.
 func TestSameSeedSameTrace(t *testing.T) {
 	for _, cfg := range shapes {
 		cfg.steps, cfg.verbose = *simSteps, true
@@ -163,8 +162,7 @@ func TestNegativeControls(t *testing.T) {
 	}
 }
 
-// TestDroppedReplicaIsNotOpenedAgain: dropping an abandoned segment takes its fence away. An OpenReplica that was under way all the time
-// must not make the replica again while the old primary still lives: who opens asks the record first.
+// Dropping an abandoned segment removes its fence. A delayed OpenReplica must check the metadata, so that it does not recreate the replica while the old primary is alive.
 func TestDroppedReplicaIsNotOpenedAgain(t *testing.T) {
 	inv.Covers(t, "INV-S8", "INV-D6")
 	for _, lax := range []outside{0, laxLateOpen} {

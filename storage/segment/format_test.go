@@ -73,7 +73,7 @@ func sampleFile(t testing.TB, h Header, n, size int) ([]byte, Tally) {
 	return append(out, tally.Footer()...), tally
 }
 
-// TestFrozenFile holds today's code to a sealed segment of the first release, byte for byte.
+// The encoding must match a sealed segment of the first release byte for byte.
 func TestFrozenFile(t *testing.T) {
 	const name = "testdata/segment-v1.hex"
 	file, tally := sampleFile(t, sampleHeader(), 4, 40)
@@ -150,7 +150,6 @@ func TestEveryFlippedBitIsSeen(t *testing.T) {
 	}
 }
 
-// TestADroppedBatchIsSeen: a file with one batch left out and a footer that fits the rest chains no more.
 func TestADroppedBatchIsSeen(t *testing.T) {
 	inv.Covers(t, "INV-H1")
 	h := sampleHeader()
@@ -203,7 +202,7 @@ func TestRebuildFooter(t *testing.T) {
 	}
 }
 
-// TestIndexFindsEveryBatch: Seek and SeekTime never land behind what is sought, and at most one index step before it.
+// Seek and SeekTime land at or before the target, by at most one index step.
 func TestIndexFindsEveryBatch(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		h := Header{Topic: "t", Base: storage.Offset(rapid.Uint32().Draw(t, "base"))}

@@ -1,8 +1,6 @@
-// Package segment is the format of one segment: a header from the coordinator, batches back to back, and once sealed a footer
-// that is a pure function of both. So a sealed file is the same bytes on every replica and in the bucket, and explains itself.
+// Package segment implements the segment file format: a header from the coordinator, consecutive batches and, once sealed, a footer derived from both. A sealed file is therefore self-describing and byte-identical on every replica and in the bucket.
 //
-// The package decides bytes and reads files; it makes nothing durable and owns no goroutine. Values are not safe for concurrent
-// use unless said. FORMAT.md in this folder holds the field tables.
+// The package encodes and reads; it writes no files and starts no goroutines. Values are not safe for concurrent use unless noted. FORMAT.md specifies the layout.
 package segment
 
 import (
@@ -38,7 +36,7 @@ type Parent struct {
 	End   storage.End
 }
 
-// Header is what the coordinator says of a segment when it opens it. Its encoding is equal on all replicas.
+// Header describes a segment. The coordinator creates it, and its encoding is identical on all replicas.
 type Header struct {
 	ID         storage.SegmentID
 	Topic      string
@@ -123,9 +121,9 @@ func ParseHeader(b []byte) (Header, int, error) {
 	if len(b) < n || le.Uint32(b[n-4:n]) != crc32.Checksum(b[:n-4], castagnoli) {
 		return Header{}, 0, fmt.Errorf("segment header: CRC: %w", storage.ErrCorrupt)
 	}
-	// After the CRC, so that a flipped bit is called damage and not a newer format.
+	// Checked after the CRC, so that a bit flip is reported as corruption and not as a newer format.
 	if v := le.Uint16(b[8:]); v > formatVersion {
-		return Header{}, 0, fmt.Errorf("segment format %d, this build knows %d: %w", v, formatVersion, storage.ErrNewerFormat)
+		return Header{}, 0, fmt.Errorf("segment format %d, this build supports %d: %w", v, formatVersion, storage.ErrNewerFormat)
 	}
 	b = b[:n-4]
 	h := Header{
@@ -137,7 +135,7 @@ func ParseHeader(b []byte) (Header, int, error) {
 	name, parents, table := int(le.Uint16(b[72:])), int(le.Uint16(b[74:])), int(le.Uint32(b[76:]))
 	bad := le.Uint16(b[8:]) == 0 || name == 0 || name > storage.MaxTopicName || parents > maxLineage || len(b) != headerFixed+name+parents*lineageEntry+table
 	if bad || !h.Slice.Valid() || h.Base > storage.MaxOffset || le.Uint16(b[10:]) != 0 || b[69]|b[70]|b[71] != 0 {
-		return Header{}, 0, fmt.Errorf("segment header: fields do not fit together: %w", storage.ErrCorrupt)
+		return Header{}, 0, fmt.Errorf("segment header: inconsistent fields: %w", storage.ErrCorrupt)
 	}
 	h.Topic = string(b[headerFixed : headerFixed+name])
 	rest := b[headerFixed+name:]

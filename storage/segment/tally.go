@@ -39,8 +39,7 @@ func Chain(d storage.Digest, header []byte) storage.Digest {
 	return storage.Digest(xxhash.Sum64(b[:]))
 }
 
-// Tally is everything that a footer says, kept while batches are added: a pure function of header and batches. Index is only ever
-// appended to, so a copy of a Tally stays valid for readers while the original grows.
+// Tally accumulates a segment's footer as batches are added. It depends only on the header and the batches. Index is append-only, so a copy stays valid while the original grows.
 type Tally struct {
 	Base        storage.Offset
 	End         storage.End
@@ -132,7 +131,7 @@ func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
 		return Tally{}, fmt.Errorf("segment footer: %s: %w", what, storage.ErrCorrupt)
 	}
 	if len(b) < footerFixed+trailerBytes {
-		return bad("cut short")
+		return bad("truncated")
 	}
 	le := binary.LittleEndian
 	n, err := FooterLength(b[len(b)-trailerBytes:])
@@ -143,7 +142,7 @@ func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
 		return bad("CRC")
 	}
 	if v := le.Uint16(b[8:]); v > formatVersion {
-		return Tally{}, fmt.Errorf("segment footer format %d, this build knows %d: %w", v, formatVersion, storage.ErrNewerFormat)
+		return Tally{}, fmt.Errorf("segment footer format %d, this build supports %d: %w", v, formatVersion, storage.ErrNewerFormat)
 	}
 	count := int(le.Uint32(b[12:]))
 	if le.Uint16(b[8:]) == 0 || b[10]|b[11] != 0 {

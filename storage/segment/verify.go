@@ -14,7 +14,7 @@ import (
 // readChunk is how much a scan reads at once.
 const readChunk = 1 << 20
 
-// Damage is the first thing in a file that does not verify. errors.Is(err, storage.ErrCorrupt).
+// Damage describes the first corruption in a file. It matches storage.ErrCorrupt.
 type Damage struct {
 	Pos    int64
 	Reason error
@@ -22,7 +22,7 @@ type Damage struct {
 
 func (d *Damage) Error() string { return fmt.Sprintf("damage at byte %d: %v", d.Pos, d.Reason) }
 
-// Unwrap gives the reason, and storage.ErrCorrupt whatever it was.
+// Unwrap returns storage.ErrCorrupt and the reason.
 func (d *Damage) Unwrap() []error { return []error{storage.ErrCorrupt, d.Reason} }
 
 // ReadHeader reads and checks the header at the front of f.
@@ -40,14 +40,13 @@ func ReadHeader(f io.ReaderAt) (Header, []byte, error) {
 		if err != nil && !errors.Is(err, io.EOF) {
 			return Header{}, nil, err
 		}
-		return Header{}, nil, fmt.Errorf("segment header cut short: %w", storage.ErrCorrupt)
+		return Header{}, nil, fmt.Errorf("truncated segment header: %w", storage.ErrCorrupt)
 	}
 	h, _, err := ParseHeader(b)
 	return h, b, err
 }
 
-// Scan reads every batch of [t.Pos, limit) of f, verifies both CRCs and the chain of offsets, and adds it to t. fn, if not nil, sees each
-// batch; it must not keep it. It stops at the first damage with a *Damage, t being what lies before. It writes nothing.
+// Scan reads the batches in [t.Pos, limit), verifies their CRCs and offset continuity, and adds them to t. fn, if not nil, is called for each batch and must not retain it. On corruption it returns a *Damage, and t covers the valid prefix.
 func Scan(f io.ReaderAt, t *Tally, limit int64, fn func(h *batch.Header, raw []byte) error) error {
 	var buf []byte
 	at := t.Pos // position of buf[0]
@@ -71,7 +70,7 @@ func Scan(f io.ReaderAt, t *Tally, limit int64, fn func(h *batch.Header, raw []b
 			}
 		}
 		if t.Pos+int64(need) > limit {
-			return &Damage{t.Pos, fmt.Errorf("%d bytes are no batch", limit-t.Pos)}
+			return &Damage{t.Pos, fmt.Errorf("%d trailing bytes are too short for a batch", limit-t.Pos)}
 		}
 		size := int(min(int64(max(need, readChunk)), limit-t.Pos))
 		if cap(buf) < size {
@@ -131,8 +130,7 @@ func ReadFooter(f io.ReaderAt, size, headerBytes int64) (Tally, error) {
 	return t, err
 }
 
-// Verify reads a whole sealed file: header, every batch, and that the footer is exactly what they give. It returns what it has verified,
-// also on error. It writes nothing and trusts no name. fn as in Scan.
+// Verify checks a sealed file's header and batches, and that the footer matches them. It returns the verified part even on error. fn is as in Scan.
 func Verify(f io.ReaderAt, size int64, fn func(h *batch.Header, raw []byte) error) (Header, Tally, error) {
 	h, raw, err := ReadHeader(f)
 	if err != nil {
@@ -155,7 +153,7 @@ func Verify(f io.ReaderAt, size int64, fn func(h *batch.Header, raw []byte) erro
 func equalFooter(f io.ReaderAt, t *Tally, size int64) error {
 	want := t.Footer()
 	if int64(len(want)) != size-t.Pos {
-		return &Damage{t.Pos, fmt.Errorf("footer of %d bytes, batches give %d", size-t.Pos, len(want))}
+		return &Damage{t.Pos, fmt.Errorf("footer has %d bytes, expected %d", size-t.Pos, len(want))}
 	}
 	got := make([]byte, len(want))
 	if _, err := f.ReadAt(got, t.Pos); err != nil && !errors.Is(err, io.EOF) {
@@ -163,16 +161,13 @@ func equalFooter(f io.ReaderAt, t *Tally, size int64) error {
 	}
 	for i := range got {
 		if got[i] != want[i] {
-			return &Damage{t.Pos + int64(i), errors.New("footer does not say what the batches give")}
+			return &Damage{t.Pos + int64(i), errors.New("footer does not match the batches")}
 		}
 	}
 	return nil
 }
 
-// RebuildFooter computes the footer of a sealed file from its verified batches and says where it belongs. Where the data end is known
-// (wantEnd, wantDigest from a record) the batches must reach exactly it. Otherwise the batches must verify up to a place behind which
-// exactly a footer's length is left, or the front of just that footer with the end and the digest in it: a footer is rebuilt byte-equal or not at all.
-// It writes nothing.
+// RebuildFooter computes a sealed file's footer and its position from the verified batches. The result is byte-identical to the original, or an error. If want is set, the batches must match its end and digest. Otherwise they must be followed by exactly a footer's length, or by a prefix of the computed footer that includes the end and digest. It writes nothing.
 func RebuildFooter(f io.ReaderAt, size int64, want *Tally) (pos int64, footer []byte, err error) {
 	h, raw, err := ReadHeader(f)
 	if err != nil {
@@ -184,7 +179,7 @@ func RebuildFooter(f io.ReaderAt, size int64, want *Tally) (pos int64, footer []
 			return 0, nil, err
 		}
 		if t.End != want.End || t.Digest != want.Digest {
-			return 0, nil, &Damage{t.Pos, fmt.Errorf("batches end at %d with digest %016x, recorded are %d and %016x", t.End, uint64(t.Digest), want.End, uint64(want.Digest))}
+			return 0, nil, &Damage{t.Pos, fmt.Errorf("batches end at %d with digest %016x, but the metadata has %d and %016x", t.End, uint64(t.Digest), want.End, uint64(want.Digest))}
 		}
 		return t.Pos, t.Footer(), nil
 	}
@@ -200,7 +195,7 @@ func RebuildFooter(f io.ReaderAt, size int64, want *Tally) (pos int64, footer []
 	return t.Pos, footer, nil
 }
 
-// cutShort reports whether what a file has from pos on is the front of a footer, of which enough is left to prove that no batch is missing.
+// cutShort reports whether the bytes from pos are a prefix of footer that is long enough to prove that no batch is missing.
 func cutShort(f io.ReaderAt, pos, size int64, footer []byte) bool {
 	if size < pos+footerProof || size > pos+int64(len(footer)) {
 		return false
@@ -210,8 +205,7 @@ func cutShort(f io.ReaderAt, pos, size int64, footer []byte) bool {
 	return n == len(left) && bytes.HasPrefix(footer, left)
 }
 
-// FirstBatch finds where the batches of a segment begin whose header cannot be read: at the first place in b at which the header of a batch verifies that
-// begins at base. It returns -1 if there is none. What it finds is proved only by the digest of all that follows.
+// FirstBatch locates the first batch of a segment with an unreadable header. It returns the index of the first valid batch header in b with the given base, or -1. The caller must confirm the match with the segment's digest.
 func FirstBatch(b []byte, base storage.Offset) int {
 	magic := binary.LittleEndian.AppendUint32(nil, batch.Magic)
 	for at := 0; ; at++ {

@@ -9,13 +9,10 @@ import (
 	"unsafe"
 )
 
-// ErrMisaligned: a read or write of a direct file whose memory, offset or length is not a multiple of BlockSize. Nothing was
-// done.
+// ErrMisaligned means that the buffer, offset or length of direct I/O is not aligned to BlockSize. The call had no effect.
 var ErrMisaligned = errors.New("not aligned to the block size")
 
-// CleanName returns name in its shortest form ("." is the root). Makers call it on every name they are given. Absolute names,
-// empty ones, and names with a ".." element or a zero byte are refused with an error that is fs.ErrInvalid, so that no name from
-// outside can lead out of the root.
+// CleanName returns name in its shortest form ("." is the root). Implementations call it on every name. To prevent path traversal, it returns fs.ErrInvalid for names that are absolute or empty, or contain ".." or a zero byte.
 func CleanName(name string) (string, error) {
 	switch {
 	case name == "":

@@ -22,7 +22,7 @@ import (
 const (
 	filePerm = 0o640
 	dirPerm  = 0o750
-	// probeName is made and unlinked at once in a directory where direct writes are tried. One that a crash left is replaced.
+	// probeName is the temporary file for testing direct I/O. A leftover from a crash is replaced.
 	probeName = ".direct-probe"
 )
 
@@ -31,8 +31,7 @@ const (
 // Locks are flocks: they end with the process.
 type OS struct {
 	root *os.Root
-	// top is open for as long as this is: a system tells each descriptor of the writes that failed since it was opened, and a new one not of those that another
-	// process was told of.
+	// top stays open, because the kernel reports to each descriptor the write errors since it was opened. A new descriptor would miss errors already reported to another process.
 	top *os.File
 
 	mu     sync.Mutex
@@ -41,7 +40,7 @@ type OS struct {
 
 var _ FS = (*OS)(nil)
 
-// NewOS opens the directory root, which must exist. Its own name is the caller's to make durable.
+// NewOS opens the existing directory root. The caller is responsible for fsyncing its parent.
 func NewOS(root string) (*OS, error) {
 	r, err := os.OpenRoot(root)
 	if err != nil {
@@ -147,7 +146,7 @@ func (o *OS) probeDirect(dir string) (bool, error) {
 	case errors.Is(err, syscall.EINVAL), errors.Is(err, syscall.EOPNOTSUPP), errors.Is(err, errProbeDiffers):
 		works = false
 	case errors.Is(err, ErrNoSpace):
-		return false, nil // not a fact to keep
+		return false, nil // inconclusive, so not cached
 	default:
 		return false, fmt.Errorf("probe direct writes in %s: %w", dir, err)
 	}
@@ -157,7 +156,7 @@ func (o *OS) probeDirect(dir string) (bool, error) {
 	return works, nil
 }
 
-var errProbeDiffers = errors.New("a direct read returned other bytes than were written")
+var errProbeDiffers = errors.New("direct read does not match the written data")
 
 func (o *OS) tryDirect(dir string) error {
 	name := path.Join(dir, probeName)
@@ -261,7 +260,7 @@ func (o *OS) List(name string) ([]DirEntry, error) {
 	}
 	out := make([]DirEntry, 0, len(entries))
 	for _, e := range entries {
-		if e.IsDir() { // all that is told of it is known: thousands of folders cost one read
+		if e.IsDir() { // needs no stat, so thousands of directories cost one read
 			out = append(out, DirEntry{Name: e.Name(), Dir: true})
 			continue
 		}
@@ -387,7 +386,7 @@ func (h *osFile) ReadAt(p []byte, off int64) (int, error) {
 	if err := CheckAligned(p, off); err != nil {
 		return 0, h.fail("read", err)
 	}
-	// os.File would go on behind a last block that is not full, at an offset that is not aligned.
+	// After a partial last block, os.File would retry at an unaligned offset.
 	done := 0
 	for done < len(p) {
 		n := 0
@@ -476,7 +475,7 @@ func onFD(f *os.File, name, op string, call func(fd int) error) error {
 	}
 	var cerr error
 	if err := conn.Control(func(fd uintptr) { cerr = call(int(fd)) }); err != nil {
-		if _, err := f.Stat(); errors.Is(err, fs.ErrClosed) { // Control says so in words only
+		if _, err := f.Stat(); errors.Is(err, fs.ErrClosed) { // Control's error does not match fs.ErrClosed
 			return &fs.PathError{Op: op, Path: name, Err: fs.ErrClosed}
 		}
 		return &fs.PathError{Op: op, Path: name, Err: err}
@@ -505,7 +504,7 @@ func Descriptors() int {
 	return int(min(l.Cur, math.MaxInt32))
 }
 
-// mapOpenErr is mapErr for calls that open a file, which may find no memory to do so.
+// mapOpenErr is mapErr for open calls, where ENOMEM is also ErrExhausted.
 func mapOpenErr(err error) error {
 	if errors.Is(err, syscall.ENOMEM) {
 		return fmt.Errorf("%w: %w", ErrExhausted, err)
@@ -513,7 +512,7 @@ func mapOpenErr(err error) error {
 	return mapErr(err)
 }
 
-// mapErr makes a full disk, or a full quota, ErrNoSpace, and a call that needed a descriptor and found none ErrExhausted.
+// mapErr maps a full disk or quota to ErrNoSpace, and descriptor exhaustion to ErrExhausted.
 func mapErr(err error) error {
 	if errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) {
 		return fmt.Errorf("%w: %w", ErrExhausted, err)

@@ -26,7 +26,7 @@ func syncFS(fd int) error {
 	return nil
 }
 
-// syncTells reports whether the kernel's syncfs tells of writes that have failed.
+// syncTells reports whether this kernel's syncfs returns write errors.
 var syncTells = sync.OnceValue(func() bool {
 	var u unix.Utsname
 	return unix.Uname(&u) == nil && tellsFailedWrites(unix.ByteSliceToString(u.Release[:]))
@@ -44,7 +44,7 @@ func tellsFailedWrites(release string) bool {
 func allocate(fd int, off, n int64) error {
 	err := retry(func() error { return unix.Fallocate(fd, unix.FALLOC_FL_KEEP_SIZE, off, n) })
 	if errors.Is(err, unix.EOPNOTSUPP) || errors.Is(err, unix.ENOSYS) {
-		return nil // the contract: who can't reserve does nothing
+		return nil // preallocation is optional
 	}
 	return err
 }

@@ -1,17 +1,10 @@
-// Package vfs is the contract between storage and a file system, and its implementation on the operating system. It says what
-// is durable when, because everything above argues from that.
+// Package vfs defines the file system interface of the storage layer and implements it on the operating system. All crash safety arguments rely on its durability rules.
 //
-// Durability. A file's bytes are durable after Sync of that file (or, for a file opened with OpenDirect whose writes are
-// durable, when WriteAt returns). A file's *name* (creation, rename, removal) is durable after SyncDir of its directory; syncing
-// a file alone does not make its name durable. What was not synced may after a power cut be there, be partly there in units of
-// 512 bytes, or be gone, in any combination and any order.
+// File contents are durable after Sync, or when WriteAt returns on a direct file. A creation, rename or removal is durable only after SyncDir of the directory. After a power loss, any subset of the unsynced 512-byte sectors may persist, regardless of write order.
 //
-// After a failed Sync, or a failed WriteAt of a durable file, nothing is known about any byte written since the last good one,
-// and a later Sync that succeeds proves nothing: the caller must treat the first failure as final.
+// After a failed Sync or direct write, all data written since the last successful one is in an unknown state, even if a later Sync succeeds. Callers must treat the first failure as permanent.
 //
-// Makers: the operating system (OS), memfs (memory, with crash clones), faultfs (wraps another, fails operation n). All pass
-// the suite in vfstest. Names are slash-separated; makers refuse names with ".." elements. All methods are safe for concurrent
-// use; concurrent WriteAt calls to overlapping bytes are the caller's mistake.
+// The implementations are OS, memfs (in memory, with crash simulation) and faultfs (fault injection). All pass the vfstest suite. Names are slash-separated and must not contain "..". All methods are safe for concurrent use, except overlapping WriteAt calls.
 package vfs
 
 import (
@@ -35,11 +28,10 @@ var ErrNoSpace = errors.New("no space left on device")
 // ErrLocked: another process (or another FS value) holds the lock.
 var ErrLocked = errors.New("locked by another process")
 
-// ErrExhausted: the process or the system has no descriptor left, or no memory to open a file with. Nothing was done, and it works again
-// when others have given some back.
-var ErrExhausted = fmt.Errorf("no file can be opened for now: %w", storage.ErrOverloaded)
+// ErrExhausted means that a file could not be opened for lack of descriptors or memory. The call had no effect and can be retried.
+var ErrExhausted = fmt.Errorf("temporarily unable to open files: %w", storage.ErrOverloaded)
 
-// Not found and already there are fs.ErrNotExist and fs.ErrExist.
+// Missing and existing files are reported as fs.ErrNotExist and fs.ErrExist.
 
 // FS is a file system. It never removes or follows anything outside the names it was given.
 type FS interface {
@@ -65,8 +57,7 @@ type FS interface {
 	Stat(name string) (DirEntry, error)
 	// SyncDir makes the entries of one directory durable.
 	SyncDir(name string) error
-	// SyncFS makes everything written to the file system that holds name durable, files and names. Dear, but one call.
-	// errors.ErrUnsupported: it was done, but whether a write has failed is not told; only the sync of each file tells.
+	// SyncFS makes all files and directories durable on the file system that holds name, in one expensive call. errors.ErrUnsupported means that it ran but cannot report write errors, so the caller must sync each file.
 	SyncFS(name string) error
 	// Lock takes the exclusive lock of a file, making the file if needed. ErrLocked if someone has it. Closing releases it, as
 	// does the end of the process.
@@ -92,13 +83,11 @@ type File interface {
 	Size() (int64, error)
 	// Truncate sets the length. Durable after Sync.
 	Truncate(size int64) error
-	// Allocate reserves device space for [off, off+n) without changing the file's size, so that later writes there can't run out
-	// of space. ErrNoSpace if there is none. A maker that can't reserve does nothing.
+	// Allocate reserves space for [off, off+n) without changing the file's size, so that later writes there cannot run out of space. It returns ErrNoSpace on a full disk, and does nothing where preallocation is unsupported.
 	Allocate(off, n int64) error
-	// StartWriteback asks the system to begin writing [off, off+n) to the device. A hint: promises nothing, fails never.
+	// StartWriteback asks the system to start writing [off, off+n) to the device. It is only a hint.
 	StartWriteback(off, n int64)
-	// DropCached tells the system that [off, off+n) will hardly be read soon, so that its memory may serve others. What is not on the device
-	// yet stays. A hint: promises nothing, fails never.
+	// DropCached asks the system to evict the clean pages of [off, off+n) from the page cache. It is only a hint.
 	DropCached(off, n int64)
 	// Close releases the file. It makes nothing durable.
 	Close() error

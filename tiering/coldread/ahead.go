@@ -7,14 +7,12 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// hints remember the last reads. Who goes on where one ended finds the place without searching; and is a sequential reader, as is one that goes on within
-// what one returned, because it took only some of the records. They are kept in two generations of at most maxHints, so they take a bounded memory.
-// Under the Reader's mu.
+// hints remembers recent reads to detect sequential access: a read that starts at the end of an earlier one, or within it. Two generations of at most maxHints entries bound the memory. Guarded by mu.
 type hints struct {
 	young, old map[hint]lastRead
 }
 
-// hint is the end of a read (chunk is -1), or a chunk in which one began or ended (end is 0; the latest counts).
+// hint is keyed by a read's end offset (chunk is -1) or by the chunk where it began or ended (end is 0; the latest read wins).
 type hint struct {
 	key   string
 	end   storage.Offset
@@ -27,24 +25,23 @@ type lastRead struct {
 	run        run
 }
 
-// run is how a sequential reader gets on. One request is made ahead of it at first, and twice as much each time that it has soon read what there was; what a slow one would
-// read in a minute is in nobody's way until then, and gone.
+// run is a sequential reader's adaptive read-ahead window. It starts at one chunk and doubles only while the reader keeps up, so slow readers do not fill the cache.
 type run struct {
-	ahead Pace      // chunks that are read ahead of it
-	until int64     // the chunk at which it has read those
-	since time.Time // when they were all before it
+	ahead Pace      // window size
+	until int64     // chunk at which the window is used up
+	since time.Time // when the window was opened
 }
 
 // Pace is how much is read ahead of a reader, in chunks.
 type Pace int64
 
-// soon is within which time a reader has to read what is there for twice as much to be fetched. One that takes late gets half as much.
+// The window doubles if it is consumed within growWithin, and halves if that takes shrinkAfter.
 const (
 	soon = 5 * time.Second
 	late = unreadAfter / 2
 )
 
-// at is the run of a reader that has come to chunk n.
+// at returns the state after the reader reaches chunk n.
 func (l run) at(n int64, most Pace, now time.Time) run {
 	took := now.Sub(l.since)
 	switch {
@@ -78,7 +75,7 @@ func (h *hints) find(k hint) (lastRead, bool) {
 	return l, ok
 }
 
-// did notes that a read from an offset returned the batches between two places.
+// did stores hints for a read that returned the batches from begin to end.
 func (r *Reader) did(key string, from storage.Offset, begin, end place, at run) {
 	l := lastRead{end.pos, from, end.offset, at}
 	r.hints.put(hint{key, end.offset, -1}, l)
@@ -89,7 +86,7 @@ func (r *Reader) did(key string, from storage.Offset, begin, end place, at run) 
 	}
 }
 
-// goesOn reports whether a read at an offset, for which the index says at, follows one before, where it begins, and how its reader gets on.
+// goesOn reports whether a read continues an earlier one, and returns its start position and prefetch state. at is the position from the index.
 func (r *Reader) goesOn(key string, from storage.Offset, at place) (place, run, bool) {
 	if l, ok := r.hints.find(hint{key, from, -1}); ok {
 		return place{l.pos, from}, l.run, true
@@ -98,7 +95,7 @@ func (r *Reader) goesOn(key string, from storage.Offset, at place) (place, run, 
 	return at, l.run, ok && l.begin < from && from < l.end
 }
 
-// group is the end of the chunks that one GET brings a sequential reader with chunk n.
+// group returns the exclusive last chunk of the aligned GET that contains chunk n.
 func (r *Reader) group(n int64, ahead Pace) int64 {
 	merge := min(r.merge, max(1, int64(ahead)))
 	return (n/merge + 1) * merge
@@ -111,7 +108,7 @@ func (r *Reader) known(o *Object, n int64) bool {
 	return r.cache.has(id) || r.flying[id] != nil
 }
 
-// goingOn starts what a sequential reader at chunk n needs now and next. Under mu.
+// goingOn starts fetching chunk n and the window after it. Called with mu held.
 func (r *Reader) goingOn(o *Object, t *segment.Tally, n int64, ahead Pace) {
 	if r.window == 0 {
 		return
@@ -122,7 +119,7 @@ func (r *Reader) goingOn(o *Object, t *segment.Tally, n int64, ahead Pace) {
 	r.readAhead(o, t, n+1, ahead)
 }
 
-// readAhead starts GETs of whole groups, as far as they lie within ahead from chunk n on, and as there is room. Under mu.
+// readAhead starts the aligned GETs that fit in the window from chunk n and in the budget. Called with mu held.
 func (r *Reader) readAhead(o *Object, t *segment.Tally, n int64, ahead Pace) {
 	count := r.chunks(t)
 	for c := n; c < count; c++ {
@@ -133,8 +130,7 @@ func (r *Reader) readAhead(o *Object, t *segment.Tally, n int64, ahead Pace) {
 	}
 }
 
-// NearEnd reports whether a reader at an offset has so little of the segment before it that Ahead of the next one is due, and at which pace it comes. It asks nobody: false
-// if nothing is known of the object or the reader.
+// NearEnd reports whether a reader at from should prefetch the next segment, and with which window. It does no I/O and returns false for unknown objects or readers.
 func (r *Reader) NearEnd(o Object, from storage.Offset) (Pace, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -147,9 +143,7 @@ func (r *Reader) NearEnd(o Object, from storage.Offset) (Pace, bool) {
 	return pace, e.b.tally.Pos-e.b.tally.Seek(from).Pos <= int64(pace)*r.cfg.ChunkBytes
 }
 
-// Ahead says that an object will soon be read from its beginning, at a pace that NearEnd has told: its footer and first chunks are fetched as read-ahead, so that a sequential
-// reader crosses the seam between segments without a stall. It returns at once, may be called as often as one likes, and fails in silence: whoever reads the
-// object meets the error.
+// Ahead fetches an object's footer and first chunks in the background, so that a sequential reader does not stall between segments. pace comes from NearEnd. It is idempotent and ignores errors, which a later read reports.
 func (r *Reader) Ahead(o Object, pace Pace) {
 	pace = min(max(pace, 1), Pace(r.window))
 	r.mu.Lock()
@@ -176,7 +170,7 @@ func (r *Reader) Ahead(o Object, pace Pace) {
 	})
 }
 
-// begin reads ahead from the first batch, and makes the first read there a sequential one. Under mu.
+// begin reads ahead from the first batch and marks a read there as sequential. Called with mu held.
 func (r *Reader) begin(o *Object, t *segment.Tally, pace Pace) {
 	if foreign(o, t) != nil {
 		return

@@ -7,9 +7,9 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// chunkID names a chunk of an object; footerOf is its footer, scanOf one that is made anew from all batches.
+// chunkID identifies a chunk of an object. footerChunk denotes its footer, and scanChunk a footer rebuilt from its batches.
 type chunkID struct {
-	of  *Reader // who share a cache may have objects of the same name
+	of  *Reader // Readers that share a cache may have equal keys
 	key string
 	n   int64
 }
@@ -19,15 +19,15 @@ const (
 	scanOf   = -2
 )
 
-// block is what was fetched: bytes of data, or a parsed footer. It is never changed.
+// block is an immutable data chunk or parsed footer.
 type block struct {
 	data  []byte
 	tally *segment.Tally
-	made  bool  // anew, by a scan
+	made  bool  // by a scan
 	err   error // of a scan that found damage
 }
 
-// entryCost is about what it takes to keep a block beside its bytes: the block, list elements, places in maps.
+// entryCost approximates the bookkeeping overhead per block, in bytes.
 const entryCost = 512
 
 func (b *block) cost(id chunkID) int64 {
@@ -43,11 +43,11 @@ type entry struct {
 	b      *block
 	cost   int64
 	recent *list.Element
-	unread *list.Element // nil once somebody asked for it
-	at     time.Time     // when it came
+	unread *list.Element // nil once requested
+	at     time.Time     // insertion time
 }
 
-// cache holds blocks of at most limit bytes. Under the Reader's mu.
+// cache is an LRU cache of at most limit bytes. Guarded by the Reader's mu.
 type cache struct {
 	limit, bytes int64
 	byID         map[chunkID]*entry
@@ -62,7 +62,7 @@ func newCache(limit int64) *cache { return &cache{limit: limit, byID: map[chunkI
 
 func (c *cache) has(id chunkID) bool { return c.byID[id] != nil }
 
-// get returns a block to somebody who asked for it, nil if it is not here.
+// get returns a block and marks it as used, or returns nil.
 func (c *cache) get(id chunkID) *block {
 	e := c.byID[id]
 	if e == nil {
@@ -81,7 +81,7 @@ func (c *cache) read(e *entry) {
 	}
 }
 
-// add keeps a block if there can be room for it.
+// add inserts a block, evicting others, unless it exceeds the limit.
 func (c *cache) add(id chunkID, b *block, ahead bool, now time.Time) {
 	if old := c.byID[id]; old != nil {
 		c.remove(old)
@@ -122,7 +122,7 @@ func (c *cache) remove(e *entry) {
 	c.bytes -= e.cost
 }
 
-// drop removes a block that was found to be bad, unless another stands in its place by now.
+// drop removes a bad block unless it has already been replaced.
 func (c *cache) drop(id chunkID, b *block) {
 	if e := c.byID[id]; e != nil && e.b == b {
 		c.remove(e)
@@ -138,7 +138,7 @@ func (c *cache) forget(r *Reader) {
 	}
 }
 
-// expire evicts what was fetched ahead before a time and asked for by nobody.
+// expire evicts unused blocks that were prefetched before the given time.
 func (c *cache) expire(before time.Time) {
 	for el := c.unread.Front(); el != nil; el = c.unread.Front() {
 		if e, _ := el.Value.(*entry); !e.at.Before(before) {

@@ -1,33 +1,18 @@
-// Package coldread reads sealed segments from their objects in a bucket. It is asked where no local copy is wanted any more, and answers like one:
-// Read and OffsetAt have the contracts of rangelog's, with what the metadata recorded of the segment in place of its id.
+// Package coldread reads sealed segments from object storage when they have no local replica. Read and OffsetAt behave like rangelog's, but take the segment's metadata instead of its ID.
 //
-// # What is fetched
+// # Fetching
 //
-// The record says where the data end, so one GET brings exactly the footer, whose index is used only after it has passed its CRC and says what the record
-// says: base, end, length and digest. The digest binds the footer to the segment, so the object's header is never fetched. Data come in chunks of
-// Config.ChunkBytes, aligned, from the first batch to the last. A reader that goes on where a read ended is sequential: GETs are made ahead of it,
-// of one chunk at first, and of twice as much each time that it has soon read what there was, up to Config.GetBytes; less again when it takes its time. Any other read fetches the one chunk that its record lies in, and more only if its batch reaches further. A read
-// never waits for a second chunk if it has something to return.
+// One GET fetches the footer, which is used only if its CRC is valid and its base, end, length and digest match the metadata. The header is not needed. Data is fetched in aligned chunks of Config.ChunkBytes. Sequential readers get adaptive read-ahead, with GETs from one chunk up to Config.GetBytes. Other reads fetch only the chunks of their batch. A read that has data to return never waits for another chunk.
 //
-// A chunk has one GET however many ask for it. Who asks and leaves does not disturb the others; when the last one has left, the GET is cancelled, down to
-// its body. One that was made ahead and that nobody has asked for yet goes on.
+// Concurrent requests for a chunk share one GET, which is canceled when its last waiter leaves. A prefetch without waiters continues.
 //
-// # What is served
+// # Verification
 //
-// Nothing but batches whose CRCs verify, in the page that is handed out, that follow each other without a gap, lie in the segment's offsets, and stand
-// where the index says. When a chunk arrives, each batch in it that the index names must be there with its offset and append time, so a chunk of another
-// object is found although its batches verify (INV-T10). What fails is dropped and fetched once more, because it may have been damaged on the way; then it is a
-// *Damage with key and position. A footer that has rotted costs no record: it is made anew from the headers of all batches, in one GET of the whole object that
-// goes on whoever leaves, and counts only if it says what is recorded. An object that is not there is ErrGone: the caller reads the record again. Neither is ever an empty answer (INV-C3).
+// Returned batches have valid CRCs, are contiguous, and match the segment's offsets and index. Each chunk is checked against the index's offsets and append times, which detects valid batches of another object (INV-T10). Invalid data is fetched once more, in case it was corrupted in transit, and then reported as *Damage. A corrupt footer is rebuilt with one GET of the whole object, which outlives its callers, and must match the metadata. A missing object is ErrGone. Neither error ever appears as an empty result (INV-C3).
 //
 // # Memory and goroutines
 //
-// The cache counts chunks and indexes with what they cost to keep, and evicts by least recent use before it exceeds its bound: own code, because the
-// libraries at hand evict later than they add and so can promise no bound. What it can't hold is served and not kept, so a cache smaller than the working
-// set, even one of no bytes, costs GETs and never progress (INV-T11). GETs take their bytes from one budget before they start; read-ahead never waits for
-// it. A call holds its page, which it gets from alloc, and one chunk. A GET runs on a goroutine of the Reader, at most one for each call that waits and
-// each GET of read-ahead that the budget lets run; Run returns after the last has left. One mutex guards the state, that of all Readers that share a Memory, and is never held over I/O or copying.
-// Nothing survives a crash, and nothing has to.
+// The LRU cache evicts before it inserts; available libraries evict afterwards and cannot guarantee a bound. Data that does not fit is served uncached, so a small or empty cache costs GETs but never blocks progress (INV-T11). GETs reserve their bytes from a shared budget, for which read-ahead never waits. A call holds one page and one chunk. Each GET has a goroutine, and Run waits for them. One mutex guards all Readers that share a Memory, and is never held during I/O or copying. There is no persistent state.
 package coldread
 
 import (
@@ -48,17 +33,15 @@ import (
 type Config struct {
 	// ChunkBytes is what is fetched and kept at a time. Default 1 MiB.
 	ChunkBytes int64
-	// GetBytes is the most that one GET brings, a multiple of ChunkBytes. Default 16 MiB.
+	// GetBytes is the maximum GET size, a multiple of ChunkBytes. Default 16 MiB.
 	GetBytes int64
 	// CacheBytes bounds the cache, indexes and bookkeeping included. Default 256 MiB; negative: nothing is kept.
 	CacheBytes int64
 	// InFlightBytes bounds the GETs that run at a time, together; at least GetBytes. Default 128 MiB.
 	InFlightBytes int64
-	// ReaderAheadBytes is how far read-ahead goes beyond one reader, AheadBytes how much there may be of it in all that nobody has read yet, fetched and
-	// on its way. AheadBytes is half the cache at most: what was fetched ahead must still be there when it is wanted. Defaults 64 MiB and 128 MiB, as
-	// far as the cache has room; negative: no read-ahead.
+	// ReaderAheadBytes limits read-ahead per reader. AheadBytes limits all unread prefetched data, including GETs in flight, and is capped at half the cache so that it is not evicted before use. Defaults 64 MiB and 128 MiB; negative disables read-ahead.
 	ReaderAheadBytes, AheadBytes int64
-	// Patience is how long a GET may bring no chunk, repetitions by the bucket included, and how long it may wait for room in the budget. Default 30 s.
+	// Patience limits the wait for each chunk, including retries, and for the in-flight budget. Default 30 s.
 	Patience time.Duration
 }
 
@@ -73,7 +56,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Validate reports every fault at once. Each is storage.ErrInvalid.
+// Validate reports all invalid settings as storage.ErrInvalid.
 func (c Config) Validate() error {
 	c = c.withDefaults()
 	var errs []error
@@ -83,41 +66,40 @@ func (c Config) Validate() error {
 		}
 	}
 	fault(c.ChunkBytes < minChunk, "chunks of %d bytes, at least %d", c.ChunkBytes, minChunk)
-	fault(c.ChunkBytes > 0 && (c.GetBytes < c.ChunkBytes || c.GetBytes%c.ChunkBytes != 0), "a GET of %d bytes is no multiple of a chunk of %d", c.GetBytes, c.ChunkBytes)
+	fault(c.ChunkBytes > 0 && (c.GetBytes < c.ChunkBytes || c.GetBytes%c.ChunkBytes != 0), "GET size %d is not a multiple of chunk size %d", c.GetBytes, c.ChunkBytes)
 	fault(c.InFlightBytes < c.GetBytes, "%d bytes in flight are less than one GET of %d", c.InFlightBytes, c.GetBytes)
-	fault(c.Patience < 0, "a patience of %v", c.Patience)
+	fault(c.Patience < 0, "negative stall timeout %v", c.Patience)
 	return errors.Join(errs...)
 }
 
 const (
 	minChunk = 256
-	// unreadAfter is how long read-ahead that nobody asks for keeps others from reading ahead.
+	// unreadAfter is the age at which unused prefetched data can be evicted for new prefetches.
 	unreadAfter = 30 * time.Second
-	// maxWarming bounds the segments whose footers are fetched by Ahead at a time.
+	// maxWarming limits concurrent footer fetches by Prefetch.
 	maxWarming = 64
 )
 
 // Deps is a Reader's collaborators.
 type Deps struct {
-	// Bucket is read with Get only. Repetition and limits of concurrency are its own business (package retry).
+	// Bucket is used only for Get. It handles retries and concurrency limits itself (package retry).
 	Bucket objectstore.Bucket
-	// Rebuilt is told of an object whose footer has rotted and whose batches give what is recorded: it is read, and should be made anew. It must not block.
-	// Nil: nobody is told.
+	// Rebuilt, if not nil, is called when a corrupt footer was rebuilt, so that the object can be rewritten. It must not block.
 	Rebuilt func(Object)
 	// Memory is shared with the Readers of other buckets, of the same Config. Nil: the Reader has its own.
 	Memory *Memory
 }
 
-// Memory is what a Reader holds, or all that share it together: the cache, what is on its way, and what is read ahead. Its lock is theirs.
+// Memory holds the cache, budgets and lock that Readers can share.
 type Memory struct {
 	budget *semaphore.Weighted
 
 	mu    sync.Mutex
 	cache *cache
-	ahead int64 // bytes of read-ahead on their way that nobody asked for
+	ahead int64 // unrequested prefetch bytes in flight
 }
 
-// NewMemory has the bounds of a Config.
+// NewMemory returns a Memory with the limits of cfg.
 func NewMemory(cfg Config) *Memory { return newMemory(cfg.withDefaults()) }
 
 func newMemory(cfg Config) *Memory {
@@ -159,15 +141,15 @@ type Reader struct {
 	window int64 // chunks that are read ahead of one, at most
 	*Memory
 
-	// As long as the Reader lives: its GETs belong to no single call.
+	// The Reader's own context, because GETs are shared between calls.
 	ctx  context.Context //nolint:containedctx // ended by Run
 	stop context.CancelFunc
 	work sync.WaitGroup
 
 	// Under mu.
 	closed  bool
-	flying  map[chunkID]*slot // what is on its way and may be joined
-	warming map[string]bool   // keys of objects whose footers Ahead waits for
+	flying  map[chunkID]*slot // fetches that callers can join
+	warming map[string]bool   // keys whose footers Prefetch is fetching
 	hints   hints
 	stats   Stats
 }
@@ -182,15 +164,14 @@ func New(cfg Config, deps Deps) (*Reader, error) {
 	if r.Memory == nil {
 		r.Memory = newMemory(cfg)
 	}
-	// Half a window at least is there already when the other half is fetched.
+	// Limit a GET to half the window, so that fetching overlaps reading.
 	r.merge = min(cfg.GetBytes/cfg.ChunkBytes, max(1, r.window/2))
 	r.ctx, r.stop = context.WithCancel(context.Background())
 	r.flying, r.warming = map[chunkID]*slot{}, map[string]bool{}
 	return r, nil
 }
 
-// Run lives until ctx ends, then ends every GET and returns after the last of them. Calls fail with storage.ErrClosed from then on. Calls before
-// Run are served.
+// Run blocks until ctx is done, then cancels all GETs and waits for them. Later calls fail with storage.ErrClosed. The Reader is usable before Run.
 func (r *Reader) Run(ctx context.Context) error {
 	<-ctx.Done()
 	r.mu.Lock()
@@ -198,7 +179,7 @@ func (r *Reader) Run(ctx context.Context) error {
 	r.mu.Unlock()
 	r.stop()
 	r.work.Wait()
-	if r.deps.Memory != nil { // what it has is of no use to the others
+	if r.deps.Memory != nil { // free the shared cache for other Readers
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		r.cache.forget(r)
@@ -208,18 +189,18 @@ func (r *Reader) Run(ctx context.Context) error {
 
 // Stats is a snapshot for telemetry. Counters only rise. Evicted, Unread, CacheBytes, Entries and AheadBytes are of all Readers that share a Memory.
 type Stats struct {
-	Gets, Fetched       int64 // GETs that were begun; bytes that came, footers included
+	Gets, Fetched       int64 // GETs started; bytes received, including footers
 	Delivered           int64 // bytes of batches that were handed out
-	Hits, Joined        int64 // chunks and footers found in the cache; on their way already
-	Cancelled           int64 // GETs that the last caller left
-	Again, Damaged      int64 // reads tried again because something did not verify; that failed with *Damage
-	Evicted, Unread     int64 // chunks and footers; bytes fetched ahead that went before anyone asked
-	CacheBytes, Entries int64 // now
-	AheadBytes          int64 // now: fetched ahead or on its way, and not asked for
-	Flights             int64 // now: GETs
+	Hits, Joined        int64 // blocks found in the cache; blocks already in flight
+	Cancelled           int64 // GETs canceled after their last waiter left
+	Again, Damaged      int64 // reads retried after failed verification; reads that returned *Damage
+	Evicted, Unread     int64 // blocks evicted; prefetched bytes evicted unused
+	CacheBytes, Entries int64 // gauges
+	AheadBytes          int64 // gauge: unrequested prefetch bytes, cached or in flight
+	Flights             int64 // gauge: GETs in flight
 }
 
-// Stats returns the figures of now.
+// Stats returns the current statistics.
 func (r *Reader) Stats() Stats {
 	r.mu.Lock()
 	defer r.mu.Unlock()

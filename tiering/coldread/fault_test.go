@@ -26,8 +26,7 @@ func typed(err error) bool {
 	return errors.Is(err, storage.ErrUnavailable) || errors.Is(err, ErrGone) || errors.As(err, &d) && errors.Is(err, storage.ErrCorrupt)
 }
 
-// TestFaults: whatever the store does, and with or without repetition below, a read is the right data or a typed error, in bounded time, and never an
-// empty answer; when the store is well again, so are reads.
+// With or without retries, a read returns correct data or a typed error in bounded time, and recovers with the store.
 func TestFaults(t *testing.T) {
 	inv.Covers(t, "INV-T10", "INV-C3", "INV-C10")
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(4, 4)), 60, 3000), base: 5})
@@ -97,8 +96,7 @@ func oneFault(t *testing.T, m *made, kind memstore.FaultKind, skip, times int, r
 	sound(t, r)
 }
 
-// TestDamagedObject: of an object with any one byte changed, every read is right, or is a *Damage with the key and a position in the batch or the chunk that
-// was hit; what lies before the batch is served. Where no batch was hit, everything is.
+// With any one byte changed, each read is correct or returns a *Damage that locates it. Earlier batches are still served.
 func TestDamagedObject(t *testing.T) {
 	inv.Covers(t, "INV-T10")
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(6, 4)), 20, 300), base: 5})
@@ -132,7 +130,7 @@ func TestDamagedObject(t *testing.T) {
 	}
 }
 
-// TestForeignObject: an object that is whole and another's is no segment of the reader's, whether all of it, its length or one chunk is foreign.
+// The whole object, its length or one chunk belongs to another segment.
 func TestForeignObject(t *testing.T) {
 	inv.Covers(t, "INV-T10")
 	even := make([]int, 64)
@@ -185,8 +183,7 @@ func TestForeignObject(t *testing.T) {
 	}
 }
 
-// TestForeignChunkBehindAPage: a reader that goes on in the middle of a chunk, past every batch that the index names, is not given another segment's
-// batches either when that chunk is fetched again and is foreign by then.
+// The read resumes mid-chunk, after the last indexed batch.
 func TestForeignChunkBehindAPage(t *testing.T) {
 	inv.Covers(t, "INV-T10")
 	even := make([]int, 64)
@@ -211,7 +208,6 @@ func TestForeignChunkBehindAPage(t *testing.T) {
 	}
 }
 
-// TestDamagedOnTheWay: what is wrong once is fetched again, by one GET for all readers, and is right.
 func TestDamagedOnTheWay(t *testing.T) {
 	m := build(t, spec{sizes: []int{20_000, 20_000, 20_000, 20_000}})
 	for skip := range 3 {
@@ -226,7 +222,7 @@ func TestDamagedOnTheWay(t *testing.T) {
 	}
 }
 
-// TestGone: an object that is not there, or is no longer there in the middle of a segment, is ErrGone, which sends the caller back to the record.
+// This includes an object deleted in the middle of a read.
 func TestGone(t *testing.T) {
 	inv.Covers(t, "INV-C3")
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(9, 9)), 60, 3000)})

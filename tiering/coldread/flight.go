@@ -12,21 +12,21 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// slot is one chunk, or a footer, on its way.
+// slot is a chunk or footer in flight.
 type slot struct {
 	id     chunkID
 	f      *flight
 	pos, n int64 // in the object
 
 	// Under mu until done is closed, then never changed.
-	ahead  bool // nobody has asked for it
+	ahead  bool // prefetched and not yet requested
 	landed bool
 	b      *block
 	err    error
 	done   chan struct{}
 }
 
-// flight is one GET: slots that follow each other in an object.
+// flight is one GET for consecutive slots of an object.
 type flight struct {
 	o       Object
 	t       *segment.Tally // nil for a footer
@@ -37,8 +37,7 @@ type flight struct {
 	waiters int // under mu
 }
 
-// get returns a chunk (footerOf, scanOf: the footer, t is nil then). If it has to be fetched, chunks up to the one before upto may come with it, those beyond
-// last as read-ahead.
+// get returns chunk n, or the footer for footerChunk and scanChunk (t is then nil). A fetch may include the chunks before upto; those after last count as read-ahead.
 func (r *Reader) get(ctx context.Context, o *Object, t *segment.Tally, n, last, upto int64) (*block, error) {
 	id := chunkID{r, o.Key, n}
 	r.mu.Lock()
@@ -76,7 +75,7 @@ func (r *Reader) get(ctx context.Context, o *Object, t *segment.Tally, n, last, 
 	return s.b, s.err
 }
 
-// wanted says that somebody has asked for what may have been read-ahead. Under mu.
+// wanted stops counting s as read-ahead. Called with mu held.
 func (r *Reader) wanted(s *slot) {
 	if s.ahead {
 		s.ahead = false
@@ -84,7 +83,7 @@ func (r *Reader) wanted(s *slot) {
 	}
 }
 
-// abandon cancels a flight that its last caller left. Nobody can join it any more. Under mu.
+// abandon cancels a GET that has no waiters, and prevents others from joining it. Called with mu held.
 func (r *Reader) abandon(f *flight) {
 	for _, s := range f.slots {
 		r.unlist(s)
@@ -100,8 +99,7 @@ func (r *Reader) unlist(s *slot) {
 	r.wanted(s)
 }
 
-// launch starts the GET of a chunk that is neither here nor on its way, see get; last < n makes all of it read-ahead, which starts only if there
-// is room. It returns the slot of n, nil if nothing was started. Under mu.
+// launch starts a GET for chunk n; see getChunk. If last < n it is pure read-ahead and starts only if the budget allows. It returns n's slot, or nil if nothing started. Called with mu held.
 func (r *Reader) launch(o *Object, t *segment.Tally, n, last, upto int64) *slot {
 	if r.closed {
 		return nil
@@ -116,7 +114,7 @@ func (r *Reader) launch(o *Object, t *segment.Tally, n, last, upto int64) *slot 
 		switch {
 		case c == scanOf:
 			s.pos, s.n = 0, o.Data
-			f.waiters++ // it goes on whoever leaves: who comes again finds it done
+			f.waiters++ // a scan outlives its callers, so that a retry finds the result
 		case c != footerOf:
 			s.pos, s.n = r.bounds(t, c)
 		}
@@ -162,13 +160,13 @@ func (r *Reader) aheadRoom(n int64) bool {
 	return r.ahead+r.cache.unreadBytes+n <= r.cfg.AheadBytes
 }
 
-// bounds is where a chunk lies in its object: the grid, cut to the batches.
+// bounds returns a chunk's byte range, clipped to the segment's batches.
 func (r *Reader) bounds(t *segment.Tally, n int64) (pos, size int64) {
 	pos = max(n*r.cfg.ChunkBytes, t.HeaderBytes)
 	return pos, min((n+1)*r.cfg.ChunkBytes, t.Pos) - pos
 }
 
-// fly carries a flight out and tells everyone how it ended.
+// fly performs a GET and fails any slots that it did not complete.
 func (r *Reader) fly(f *flight, held bool) {
 	err := r.fetch(f, held)
 	f.cancel(nil)
@@ -185,7 +183,7 @@ func (r *Reader) fly(f *flight, held bool) {
 	}
 }
 
-// land ends the way of a slot. Under mu.
+// land caches a slot's result and wakes its waiters. Called with mu held.
 func (r *Reader) land(s *slot, b *block, err error) {
 	ahead := s.ahead
 	r.unlist(s)
@@ -196,14 +194,14 @@ func (r *Reader) land(s *slot, b *block, err error) {
 	close(s.done)
 }
 
-// fetch lands slots as they come. Its error is that of all that have not come.
+// fetch reserves the budget, issues the GET and completes slots as they arrive. Its error applies to the remaining slots.
 func (r *Reader) fetch(f *flight, held bool) error {
 	first := f.slots[0]
 	patience := time.AfterFunc(r.cfg.Patience, func() { f.cancel(errStalled) })
 	defer patience.Stop()
 	if !held {
 		if err := r.budget.Acquire(f.ctx, f.weight); err != nil {
-			return fmt.Errorf("read segment %s: no room in flight: %w: %w", f.o.ID, storage.ErrUnavailable, context.Cause(f.ctx))
+			return fmt.Errorf("read segment %s: too many bytes in flight: %w: %w", f.o.ID, storage.ErrUnavailable, context.Cause(f.ctx))
 		}
 		patience.Reset(r.cfg.Patience)
 	}
@@ -216,13 +214,13 @@ func (r *Reader) fetch(f *flight, held bool) error {
 	if err != nil {
 		return failure(&f.o, first.pos, err)
 	}
-	defer func() { _ = body.Close() }() // what matters has been read by then, or the error says why not
+	defer func() { _ = body.Close() }() // a close error cannot affect data already read
 	return r.receive(f, body, info, patience)
 }
 
 func (r *Reader) receive(f *flight, body io.Reader, info objectstore.Info, patience *time.Timer) error {
 	if info.Size > f.o.Bytes || info.Size < f.o.Data { // without its footer, or part of it, it still has all records
-		return damagef(f.o.Key, min(info.Size, f.o.Bytes), "the object has %d bytes, recorded are %d", info.Size, f.o.Bytes)
+		return damagef(f.o.Key, min(info.Size, f.o.Bytes), "the object has %d bytes, but the metadata has %d", info.Size, f.o.Bytes)
 	}
 	if f.slots[0].id.n == scanOf {
 		return r.scan(f, body, func() { patience.Reset(r.cfg.Patience) })
@@ -239,13 +237,13 @@ func (r *Reader) receive(f *flight, body io.Reader, info objectstore.Info, patie
 		patience.Reset(r.cfg.Patience)
 		b, err := accept(f, s, buf)
 		r.mu.Lock()
-		r.land(s, b, err) // what is wrong here says nothing of the chunks behind
+		r.land(s, b, err) // a bad chunk does not affect later ones
 		r.mu.Unlock()
 	}
 	return nil
 }
 
-// accept makes a block of bytes that came, if they are the segment's.
+// accept checks fetched bytes against the index or metadata and returns them as a block.
 func accept(f *flight, s *slot, buf []byte) (*block, error) {
 	if s.id.n == footerOf {
 		t, err := footer(&f.o, buf)
@@ -254,7 +252,7 @@ func accept(f *flight, s *slot, buf []byte) (*block, error) {
 	for i := entryAt(f.t, s.pos); i < len(f.t.Index); i++ {
 		e := f.t.Index[i]
 		at := e.Pos - s.pos
-		if at+batch.HeaderSize > s.n { // read with what it reaches into
+		if at+batch.HeaderSize > s.n { // the header spans two chunks and is checked when read
 			break
 		}
 		h, err := batch.ParseHeader(buf[at:])
@@ -262,13 +260,13 @@ func accept(f *flight, s *slot, buf []byte) (*block, error) {
 			return nil, damaged(f.o.Key, e.Pos, err)
 		}
 		if h.Base != e.Offset || h.AppendTime != e.Time {
-			return nil, damagef(f.o.Key, e.Pos, "the batch there begins at offset %d, the index has %d, or was appended at another time: it is not the segment's", h.Base, e.Offset)
+			return nil, damagef(f.o.Key, e.Pos, "batch at offset %d does not match the offset (%d) or append time in the index", h.Base, e.Offset)
 		}
 	}
 	return &block{data: buf}, nil
 }
 
-// footer reads a footer and holds it against the record.
+// footer decodes a footer and checks it against the metadata.
 func footer(o *Object, buf []byte) (*segment.Tally, error) {
 	t, err := segment.ParseFooter(buf, 1) // the length of the header is where the first batch begins, read below
 	if err != nil {
@@ -285,10 +283,10 @@ func footer(o *Object, buf []byte) (*segment.Tally, error) {
 	return &t, nil
 }
 
-// foreign is the error of a footer that does not say what is recorded.
+// foreign returns a *Damage if the footer does not match the metadata.
 func foreign(o *Object, t *segment.Tally) error {
 	if t.Base != o.Base || t.End != o.End || t.Pos != o.Data || t.Digest != o.Digest {
-		return damagef(o.Key, o.Data, "the footer is of offsets %d to %d in %d bytes with digest %016x; recorded are %d to %d in %d with %016x",
+		return damagef(o.Key, o.Data, "the footer has offsets %d to %d in %d bytes with digest %016x, but the metadata has %d to %d in %d with %016x",
 			t.Base, t.End, t.Pos, uint64(t.Digest), o.Base, o.End, o.Data, uint64(o.Digest))
 	}
 	return nil

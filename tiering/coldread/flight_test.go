@@ -17,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// TestOneGetForAThousand: a thousand readers of a chunk make one GET. Those who leave disturb nobody; when the last has left, the body ends.
+// Canceled readers do not affect others. The GET ends when the last one leaves.
 func TestOneGetForAThousand(t *testing.T) {
 	m := build(t, spec{sizes: []int{3000, 3000}})
 	for _, stay := range []int{1000, 1, 0} {
@@ -64,7 +64,7 @@ func TestOneGetForAThousand(t *testing.T) {
 	}
 }
 
-// TestAheadCrossesTheSeam: after Ahead, a reader that comes to the next segment finds what it needs, and everything that read-ahead fetched is read.
+// The next segment is ready when the reader arrives, and no prefetched data is wasted.
 func TestAheadCrossesTheSeam(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 9))
 	one := build(t, spec{seq: 1, sizes: sizes(rng, 100, 8000)})
@@ -102,7 +102,6 @@ func TestAheadCrossesTheSeam(t *testing.T) {
 	}
 }
 
-// TestAheadIsAHint: of an object that is not there, is damaged or impossible nothing is told; whoever reads it is.
 func TestAheadIsAHint(t *testing.T) {
 	m := build(t, spec{sizes: []int{1000}})
 	synctest.Test(t, func(t *testing.T) {
@@ -121,7 +120,7 @@ func TestAheadIsAHint(t *testing.T) {
 	})
 }
 
-// TestAheadBudget: read-ahead that nobody has asked for is bounded in all; what stays unread makes room after a while and not before.
+// Unused prefetched data is evicted only after unreadAfter.
 func TestAheadBudget(t *testing.T) {
 	rng := rand.New(rand.NewPCG(2, 2))
 	var segs []*made
@@ -162,7 +161,7 @@ func TestAheadBudget(t *testing.T) {
 	})
 }
 
-// TestInFlightIsBounded: however many read, GETs that run at a time are of no more bytes together than the budget, and nobody starves.
+// Concurrent GETs stay within the budget, and no reader starves.
 func TestInFlightIsBounded(t *testing.T) {
 	rng := rand.New(rand.NewPCG(3, 2))
 	var segs []*made
@@ -206,7 +205,6 @@ func TestInFlightIsBounded(t *testing.T) {
 	})
 }
 
-// TestHungStoreEndsTheQueue: calls that wait for room behind GETs that hang end in time, too.
 func TestHungStoreEndsTheQueue(t *testing.T) {
 	var segs []*made
 	for i := range 40 {
@@ -260,7 +258,7 @@ func TestRunEndsEverything(t *testing.T) {
 	})
 }
 
-// TestManyReaders: readers that go on, jump and leave, over a store that fails now and then and a cache that holds little, see the segments and nothing else.
+// Readers that scan, seek and cancel get correct data despite store faults and a small cache.
 func TestManyReaders(t *testing.T) {
 	rng := rand.New(rand.NewPCG(3, 7))
 	s := memstore.New(memstore.Config{})

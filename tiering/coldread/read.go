@@ -13,15 +13,9 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// Read returns whole batches that hold the records from offset on, verified, of at most maxBytes and never at or beyond limit. The first batch may begin
-// below from. At least one batch comes, whatever its size, unless from is at or beyond limit: then none does, and nobody is asked. The page may be far
-// shorter than maxBytes: it ends with its chunk, and a batch that lies in two makes a page of its own. The batches share memory with the cache or
-// from alloc, whose content need not be zero, and must not be changed. alloc (nil is make) is asked for every page, because it bounds what is under way, and a second time if what
-// came first did not verify.
+// Read returns verified whole batches from the one containing from, below limit and up to maxBytes. It returns at least one batch of any size, or none, without I/O, if from is at or past limit. A page ends at a chunk boundary, and a batch that spans chunks is returned alone. Batches alias the cache or memory from alloc and must not be modified. alloc (nil means make) need not zero its result. It is called for every page and every retry, so that it can bound memory in flight.
 //
-// Errors: ErrGone (read the record again), *Damage (storage.ErrCorrupt), storage.ErrNewerFormat, ErrUnavailable (the store did not answer, or not in
-// time), ErrBeyondEnd (from lies outside of the segment), ErrInvalid (the record is impossible, or limit lies inside the first batch), ErrOverloaded (alloc
-// has returned nil), ErrClosed, or the cause of ctx.
+// Errors: ErrGone (reread the metadata), *Damage (storage.ErrCorrupt), storage.ErrNewerFormat, ErrUnavailable (store failure or timeout), ErrBeyondEnd (from is outside the segment), ErrInvalid (inconsistent metadata, or limit inside the first batch), ErrOverloaded (alloc returned nil), ErrClosed, or ctx's cause.
 func (r *Reader) Read(ctx context.Context, o Object, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, error) {
 	if err := o.check(); err != nil {
 		return nil, fmt.Errorf("cold read: %w", err)
@@ -57,7 +51,7 @@ func (r *Reader) OffsetAt(ctx context.Context, o Object, at storage.Time) (stora
 	return found, err
 }
 
-// try lets f read an object. What does not verify may have been damaged on its way, or in memory: it is dropped, fetched and looked at once more.
+// try runs f on the object. On damage it evicts the blocks used and retries once, because they may have been corrupted in transit or in memory.
 func (r *Reader) try(ctx context.Context, o *Object, f func(v *view) error) error {
 	for again := false; ; again = true {
 		v := &view{r: r, o: o, again: again, at: -1}
@@ -88,10 +82,10 @@ type view struct {
 	r     *Reader
 	o     *Object
 	t     *segment.Tally
-	again bool // the second attempt: trusts no hint
-	seq   bool // a sequential reader's
-	run   run  // of that one
-	made  bool // the footer has rotted, and was made anew
+	again bool // ignores hints
+	seq   bool
+	run   run  // set if sequential
+	made  bool // the footer was corrupt
 	used  []used
 
 	at    int64 // number of the chunk that is held; -1: none
@@ -104,7 +98,7 @@ type used struct {
 	b  *block
 }
 
-// open gets the footer, or what the batches give in its place if it has rotted.
+// open fetches the footer, and on a retry rebuilds it if it is corrupt.
 func (v *view) open(ctx context.Context) error {
 	b, err := v.r.get(ctx, v.o, nil, footerOf, footerOf, 0)
 	var d *Damage
@@ -114,14 +108,14 @@ func (v *view) open(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if !b.made { // else it is right, and costs the whole object
+	if !b.made { // keep a rebuilt footer: it is verified and expensive
 		v.used = append(v.used, used{chunkID{v.r, v.o.Key, footerOf}, b})
 	}
 	v.t, v.made = b.tally, b.made
 	return foreign(v.o, v.t)
 }
 
-// copy fills p from a position, waiting for the chunks that it takes.
+// copy fills p from pos, fetching chunks as needed.
 func (v *view) copy(ctx context.Context, p []byte, pos int64) error {
 	c := v.r.cfg.ChunkBytes
 	for last := (pos + int64(len(p)) - 1) / c; len(p) > 0; {
@@ -144,18 +138,18 @@ func (v *view) copy(ctx context.Context, p []byte, pos int64) error {
 	return nil
 }
 
-// entryAt is the first index entry at or behind a position.
+// entryAt returns the first index entry at or after pos.
 func entryAt(t *segment.Tally, pos int64) int {
 	return sort.Search(len(t.Index), func(i int) bool { return t.Index[i].Pos >= pos })
 }
 
-// place is where the next batch must begin.
+// place is the byte position and offset at which a batch must start.
 type place struct {
 	pos    int64
 	offset storage.Offset
 }
 
-// fits checks that a batch belongs where it was found: behind the one before, in the segment, and as the index has it.
+// fits checks that a batch continues the previous one, is within the segment, and matches the index.
 func (v *view) fits(h *batch.Header, at place) error {
 	next := place{at.pos + int64(h.Size()), h.End().Next()}
 	if h.Base != at.offset {
@@ -167,7 +161,7 @@ func (v *view) fits(h *batch.Header, at place) error {
 	i := entryAt(v.t, at.pos)
 	if i < len(v.t.Index) && v.t.Index[i].Pos == at.pos {
 		if e := v.t.Index[i]; e.Offset != h.Base || e.Time != h.AppendTime {
-			return damagef(v.o.Key, at.pos, "the index has a batch of another offset or time there: it is not the segment's")
+			return damagef(v.o.Key, at.pos, "batch offset or append time does not match the index")
 		}
 		i++
 	}
@@ -177,11 +171,11 @@ func (v *view) fits(h *batch.Header, at place) error {
 	return nil
 }
 
-// header reads the header of the batch at a place.
+// header reads and checks the batch header at the given position.
 func (v *view) header(ctx context.Context, at place) (batch.Header, error) {
 	var b [batch.HeaderSize]byte
 	if at.pos+batch.HeaderSize > v.t.Pos {
-		return batch.Header{}, damagef(v.o.Key, at.pos, "%d bytes are no batch", v.t.Pos-at.pos)
+		return batch.Header{}, damagef(v.o.Key, at.pos, "%d trailing bytes are too short for a batch", v.t.Pos-at.pos)
 	}
 	if err := v.copy(ctx, b[:], at.pos); err != nil {
 		return batch.Header{}, err
@@ -226,7 +220,7 @@ func (v *view) read(ctx context.Context, from storage.Offset, limit storage.End,
 	return out, nil
 }
 
-// seek is where to begin reading for an offset. A sequential reader gets its read-ahead started.
+// seek returns where to start reading for an offset, and starts read-ahead for a sequential reader.
 func (v *view) seek(from storage.Offset) place {
 	e := v.t.Seek(from)
 	at := place{e.Pos, e.Offset}
@@ -241,8 +235,7 @@ func (v *view) seek(from storage.Offset) place {
 	return at
 }
 
-// page is how many bytes to read at pos, where a batch of size begins: the rest of its chunk, but no more than maxBytes and nothing that can't lie below limit; or that batch
-// alone, if it reaches further.
+// page returns how many bytes to read at pos: the rest of the chunk, capped by maxBytes and limit, but at least the first batch's size.
 func (v *view) page(pos, size, maxBytes int64, limit storage.End) int64 {
 	end := (pos/v.r.cfg.ChunkBytes + 1) * v.r.cfg.ChunkBytes
 	if i := sort.Search(len(v.t.Index), func(i int) bool { return v.t.Index[i].Offset >= limit.Next() }); i < len(v.t.Index) {
@@ -251,7 +244,7 @@ func (v *view) page(pos, size, maxBytes int64, limit storage.End) int64 {
 	return max(size, min(end, v.t.Pos, pos+maxBytes)-pos)
 }
 
-// held is the chunk at hand from pos on, n bytes of it, or nil if it does not have them all.
+// held returns n bytes at pos from the current chunk without copying, or nil if they are not all in it.
 func (v *view) held(pos, n int64) []byte {
 	if v.at != pos/v.r.cfg.ChunkBytes || pos-v.start+n > int64(len(v.data)) {
 		return nil
@@ -259,8 +252,7 @@ func (v *view) held(pos, n int64) []byte {
 	return v.data[pos-v.start:][:n:n]
 }
 
-// split cuts a page into its batches below limit and verifies each. What follows the last whole one is not looked at. Damage behind the first batch ends
-// the page: the next read meets it.
+// split parses and verifies a page's complete batches below limit. Damage after the first batch ends the page, and the next read reports it.
 func (v *view) split(page []byte, at place, limit storage.End) (out []reader.Batch, _ place, _ error) {
 	for len(page) >= batch.HeaderSize {
 		h, err := batch.ParseHeader(page)

@@ -18,8 +18,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// TestReadsAreTheSegment: whatever the segments, the chunks, the cache and the order of reads, each read is the batches of the file, and something always
-// comes; times are found as by looking at every batch.
+// Segments, chunk sizes, cache sizes and read order are random. OffsetAt is compared with a linear scan.
 func TestReadsAreTheSegment(t *testing.T) {
 	inv.Covers(t, "INV-T10", "INV-T11")
 	rapid.Check(t, func(rt *rapid.T) {
@@ -88,7 +87,6 @@ func (m *made) offsetAt(at storage.Time) storage.Offset {
 	return m.End.Next()
 }
 
-// TestEdges: what is asked for at the borders of a segment, of a batch and of memory.
 func TestEdges(t *testing.T) {
 	m := build(t, spec{base: 100, sizes: []int{1 << 20, 3 << 19, 1 << 20, 8}, control: 3}) // of 2, 1 (control), 2 and 1 records
 	s := memstore.New(memstore.Config{})
@@ -137,7 +135,7 @@ func TestEdges(t *testing.T) {
 	}
 }
 
-// TestLargestBatch: a batch of all the bytes that one may have lies over nine chunks and comes whole, also through a cache that holds none of them.
+// A maximum-size batch spans nine chunks and is read even without a cache.
 func TestLargestBatch(t *testing.T) {
 	value := make([]int, 2)
 	value[0], value[1] = 8<<20-1000, 8<<20-1000
@@ -153,7 +151,6 @@ func TestLargestBatch(t *testing.T) {
 	}
 }
 
-// TestOneRecord: a single record costs the footer once, and the one chunk that it lies in.
 func TestOneRecord(t *testing.T) {
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(1, 2)), 200, 60_000)})
 	s := memstore.New(memstore.Config{})
@@ -219,7 +216,6 @@ func TestSequentialCost(t *testing.T) {
 	}
 }
 
-// TestTakesSomeRecords: a reader that each time takes only some records of what it was given goes on inside a page. It is no less sequential.
 func TestTakesSomeRecords(t *testing.T) {
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(4, 3)), 1024, 16_384), base: 3})
 	s := memstore.New(memstore.Config{})
@@ -294,7 +290,7 @@ func TestSizesOfGets(t *testing.T) {
 	}
 }
 
-// TestCacheIsBounded: what the cache says it holds is what it holds, never more than its bound, and a chunk that is larger is served and not kept.
+// Cache accounting is exact, and an oversized chunk is served uncached.
 func TestCacheIsBounded(t *testing.T) {
 	inv.Covers(t, "INV-T11")
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(8, 8)), 300, 3000)})
@@ -321,7 +317,6 @@ func TestCacheIsBounded(t *testing.T) {
 	}
 }
 
-// TestConfig: every fault is named at once.
 func TestConfig(t *testing.T) {
 	err := Config{ChunkBytes: 100, GetBytes: 150, InFlightBytes: 10, Patience: -1}.Validate()
 	joined, ok := err.(interface{ Unwrap() []error })
@@ -336,7 +331,7 @@ func TestConfig(t *testing.T) {
 	}
 }
 
-// TestSlowReaders: however many readers take their time, of what is fetched ahead of them nearly all is read; and one that becomes fast gets large requests.
+// Slow readers waste little prefetched data, and get large GETs once they speed up.
 func TestSlowReaders(t *testing.T) {
 	var segs []*made
 	for i := range 10 {
@@ -376,7 +371,7 @@ func TestSlowReaders(t *testing.T) {
 	}
 }
 
-// TestSharedMemory: Readers of several buckets keep no more together than one does, whatever their objects are called, and one that ends leaves nothing.
+// Readers share one limit even with equal keys, and a closed Reader frees its entries.
 func TestSharedMemory(t *testing.T) {
 	cfg := Config{ChunkBytes: 16 << 10, CacheBytes: 200 << 10}
 	memory := NewMemory(cfg)

@@ -13,14 +13,13 @@ import (
 )
 
 const (
-	// scanBuffer is what a scan holds of an object at a time.
+	// scanBuffer is the buffer size for scanning an object.
 	scanBuffer = 256 << 10
 	// scanAgain is how long an object in which a scan found damage is not scanned again.
 	scanAgain = time.Minute
 )
 
-// Check reads the footer of an object from the store, which proves that the object is there with its length. One that has rotted is made anew, or shown to be beyond
-// that, see Deps.Rebuilt. A footer that nobody had read is not kept. Errors as Read's.
+// Check fetches an object's footer from the store, which confirms its existence and size. A corrupt footer is rebuilt if possible; see Deps.Rebuilt. An intact footer stays cached only if it was cached before. Errors are those of Read.
 func (r *Reader) Check(ctx context.Context, o Object) error {
 	if err := o.check(); err != nil {
 		return fmt.Errorf("cold read: %w", err)
@@ -44,7 +43,7 @@ func (r *Reader) Check(ctx context.Context, o Object) error {
 	})
 }
 
-// cached is a block that is here. A footer that was made anew stands in the place of the one that has rotted. Under mu.
+// cached returns a cached block, or nil. For scanChunk it prefers a cached footer and expires old failures. Called with mu held.
 func (r *Reader) cached(id chunkID) *block {
 	if id.n != scanOf {
 		return r.cache.get(id)
@@ -58,7 +57,7 @@ func (r *Reader) cached(id chunkID) *block {
 	return r.cache.get(id)
 }
 
-// scanned ends the way of a footer that was made anew, or could not be. Damage is remembered for a while: finding it has cost the whole object. Under mu.
+// scanned publishes the result of a footer rebuild. Damage is cached too, because a scan reads the whole object. Called with mu held.
 func (r *Reader) scanned(s *slot, t *segment.Tally, err error) {
 	b := &block{tally: t, err: err, made: true}
 	var d *Damage
@@ -73,9 +72,7 @@ func (r *Reader) scanned(s *slot, t *segment.Tally, err error) {
 	close(s.done)
 }
 
-// scan makes the footer anew from the headers of all batches, as for a local copy whose footer has rotted: a footer is a pure function of them. It counts only if it
-// says what is recorded, so the object is the segment's as surely as with its own footer. Payloads are verified when they are read: damage in one costs that
-// batch only.
+// scan recomputes the footer from all batch headers. The result must match the metadata, so it is as trustworthy as the original. Payloads are verified later, when read, so a corrupt one affects only its batch.
 func (r *Reader) scan(f *flight, body io.Reader, progress func()) error {
 	o, s := &f.o, f.slots[0]
 	in := &counting{r: body, moved: func(n int) {
@@ -89,13 +86,13 @@ func (r *Reader) scan(f *flight, body io.Reader, progress func()) error {
 		err = foreign(o, t)
 	}
 	if err == nil && int64(len(t.Footer())) != o.Bytes-o.Data {
-		err = damagef(o.Key, o.Data, "a footer of %d bytes, its batches give one of %d", o.Bytes-o.Data, len(t.Footer()))
+		err = damagef(o.Key, o.Data, "footer has %d bytes, expected %d", o.Bytes-o.Data, len(t.Footer()))
 	}
-	if in.err != nil { // what came before says nothing of what did not come
+	if in.err != nil { // an incomplete download is not corruption
 		return failure(o, in.n, in.err)
 	}
 	if err == nil && r.deps.Rebuilt != nil {
-		r.deps.Rebuilt(*o) // before anyone reads by it
+		r.deps.Rebuilt(*o) // before any read uses it
 	}
 	r.mu.Lock()
 	r.scanned(s, t, err)
@@ -106,7 +103,7 @@ func (r *Reader) scan(f *flight, body io.Reader, progress func()) error {
 // tally reads the batches of an object up to the recorded end of its data.
 func tally(o *Object, in *bufio.Reader) (*segment.Tally, error) {
 	pos := int64(0)
-	for { // the segment's header says nothing that is needed, and may have rotted, too
+	for { // skip the segment header, which may also be corrupt
 		b, _ := in.Peek(scanBuffer)
 		at := segment.FirstBatch(b, o.Base)
 		if at >= 0 {
@@ -116,7 +113,7 @@ func tally(o *Object, in *bufio.Reader) (*segment.Tally, error) {
 		}
 		skip := len(b) - batch.HeaderSize + 1
 		if pos += int64(skip); skip <= 0 || pos > segment.MaxHeaderBytes {
-			return nil, damagef(o.Key, 0, "the footer does not verify, and no batch at offset %d does", o.Base)
+			return nil, damagef(o.Key, 0, "the footer is corrupt, and there is no valid batch at offset %d", o.Base)
 		}
 		_, _ = in.Discard(skip)
 	}
@@ -125,7 +122,7 @@ func tally(o *Object, in *bufio.Reader) (*segment.Tally, error) {
 		at := t.Pos
 		b, err := in.Peek(batch.HeaderSize)
 		if err != nil {
-			return nil, damagef(o.Key, at, "the footer does not verify, and %d bytes before it are no batch", o.Data-at)
+			return nil, damagef(o.Key, at, "the footer is corrupt, and the last %d data bytes are too short for a batch", o.Data-at)
 		}
 		h, err := batch.ParseHeader(b)
 		if err == nil {
@@ -135,13 +132,13 @@ func tally(o *Object, in *bufio.Reader) (*segment.Tally, error) {
 			return nil, damaged(o.Key, at, err)
 		}
 		if n, err := in.Discard(h.Size()); err != nil {
-			return nil, damagef(o.Key, at, "the footer does not verify, and the batch of %d bytes there has %d before it", h.Size(), n)
+			return nil, damagef(o.Key, at, "the footer is corrupt, and a batch of %d bytes is truncated to %d", h.Size(), n)
 		}
 	}
 	return &t, nil
 }
 
-// counting tells of bytes that came, and keeps why no more did.
+// counting reports progress and remembers the read error.
 type counting struct {
 	r     io.Reader
 	moved func(n int)

@@ -28,8 +28,7 @@ func rotted(t *testing.T, s *memstore.Store, m *made, file []byte) {
 	put(t, s, &made{Object: m.Object, file: file})
 }
 
-// TestRottedFooter: an object of which only batches are left is read whole, by offset and by time, and its footer is made anew once, not for each read; whoever
-// keeps the record is told.
+// Reads by offset and time succeed, and Deps.Rebuilt is called.
 func TestRottedFooter(t *testing.T) {
 	inv.Covers(t, "INV-R3")
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(1, 8)), 90, 9000), table: 300_000, base: 77, control: 7})
@@ -59,7 +58,6 @@ func TestRottedFooter(t *testing.T) {
 	sound(t, r)
 }
 
-// TestShortFooter: an object that has lost its footer, or part of it, and no record, is read like one whose footer has rotted; whoever keeps the record is told.
 func TestShortFooter(t *testing.T) {
 	inv.Covers(t, "INV-R3")
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(1, 8)), 90, 9000), table: 300_000, base: 77, control: 7})
@@ -77,7 +75,7 @@ func TestShortFooter(t *testing.T) {
 	}
 }
 
-// TestRottedFooterWithoutCache: where nothing can be kept, each read pays for the whole object, and gets on.
+// Each read scans the whole object but still succeeds.
 func TestRottedFooterWithoutCache(t *testing.T) {
 	inv.Covers(t, "INV-T11")
 	m := build(t, spec{sizes: []int{9000, 9000, 9000}})
@@ -87,7 +85,7 @@ func TestRottedFooterWithoutCache(t *testing.T) {
 	m.all(t, r, 1, nil)
 }
 
-// TestRottedFooterOfAnotherSegment: batches that are whole and not what is recorded are refused, and are not read again and again to find that out.
+// The failure is cached to avoid repeated scans.
 func TestRottedFooterOfAnotherSegment(t *testing.T) {
 	inv.Covers(t, "INV-T10")
 	even := []int{5000, 5000, 5000, 5000}
@@ -126,7 +124,6 @@ func TestRottedFooterOfAnotherSegment(t *testing.T) {
 	}
 }
 
-// TestRottedFooterAndBatch: a payload that has rotted beside the footer costs its batch and no other.
 func TestRottedFooterAndBatch(t *testing.T) {
 	inv.Covers(t, "INV-T10")
 	m := build(t, spec{sizes: []int{9000, 9000, 9000}})
@@ -150,7 +147,7 @@ func TestRottedFooterAndBatch(t *testing.T) {
 	}
 }
 
-// TestScanOutlivesItsReader: a reader that has no time for a whole object finds its footer made when it comes again; a store that fails meanwhile is no damage.
+// A reader that timed out finds the footer rebuilt on retry. A store failure during the scan is not damage.
 func TestScanOutlivesItsReader(t *testing.T) {
 	m := build(t, spec{sizes: []int{1000, 1000}})
 	s := memstore.New(memstore.Config{})
@@ -190,7 +187,6 @@ func TestScanOutlivesItsReader(t *testing.T) {
 	m.all(t, fresh, 1, nil)
 }
 
-// TestCheckAsksTheStore: what is in the cache says nothing of what the store has, and what is only checked takes no room there.
 func TestCheckAsksTheStore(t *testing.T) {
 	m := build(t, spec{sizes: []int{1000, 1000}})
 	s := memstore.New(memstore.Config{})

@@ -15,7 +15,7 @@ import (
 
 const size = 64 << 10 // of the first object
 
-// content is always the same bytes, which do not compress.
+// content returns n deterministic, incompressible bytes.
 func content(n int) []byte {
 	b := make([]byte, n)
 	_, _ = rand.NewChaCha8([32]byte{'d', 'o', 'c'}).Read(b) // never fails
@@ -31,14 +31,14 @@ func (p *patient) put(ctx context.Context) (string, error) {
 	err := objectstore.ReadBack(ctx, p.b, p.key("object"), objectstore.WantContent(c))
 	switch {
 	case errors.Is(err, objectstore.ErrCorrupt):
-		return "", fault("what was put is read back as other bytes: do not use this store (%s)", said(err))
+		return "", fault("an object was read back with different content: do not use this store (%s)", said(err))
 	case errors.Is(err, objectstore.ErrNotFound):
-		return "", fault("an object is not there right after it was put: use a store that shows what it has stored")
+		return "", fault("an object was not found right after its upload: use a store with read-after-write consistency")
 	}
 	return "an object was stored and read back", err
 }
 
-// ranged reads a piece of it.
+// ranged reads a byte range of the test object.
 func (p *patient) ranged(ctx context.Context) (string, error) {
 	r := objectstore.Range{Offset: 1000, Length: 5000}
 	rc, _, err := p.b.Get(ctx, p.key("object"), r)
@@ -50,9 +50,9 @@ func (p *patient) ranged(ctx context.Context) (string, error) {
 		return "", err
 	}
 	if !bytes.Equal(got, content(size)[r.Offset:r.Offset+r.Length]) {
-		return "", fault("a part of an object is read as other bytes: do not use this store, or what stands between")
+		return "", fault("a range request returned wrong data: do not use this store or its proxy")
 	}
-	return "parts of objects can be read", nil
+	return "range requests work", nil
 }
 
 // list looks for the object in a list.
@@ -62,9 +62,9 @@ func (p *patient) list(ctx context.Context) (string, error) {
 		return "", err
 	}
 	if !slices.ContainsFunc(page.Objects, func(i objectstore.Info) bool { return i.Key == p.key("object") && i.Size == size }) {
-		return "", warn("a list does not show an object that was just put: wait some minutes before a restore from this bucket, else the last uploads may be missed")
+		return "", warn("a listing omits a new object: wait a few minutes before restoring from this bucket, or the last uploads may be missed")
 	}
-	return "lists show what was just put", nil
+	return "listings include new objects", nil
 }
 
 // conditional creates an object twice: the second time must be refused, and leave the first one.
@@ -73,17 +73,17 @@ func (p *patient) conditional(ctx context.Context) (string, error) {
 	first, second := objectstore.ContentOf([]byte("the first")), objectstore.ContentOf([]byte("the second"))
 	switch err := p.store(ctx, "once", first, create); {
 	case errors.Is(err, objectstore.ErrExists):
-		return "", fault("the store refuses to create an object that is not there: segments cannot be uploaded (%s)", said(err))
+		return "", fault("the store rejects a conditional put of a new object: segments cannot be uploaded (%s)", said(err))
 	case err != nil:
 		return "", err
 	}
 	_, err := p.b.Put(ctx, p.key("once"), second, create)
 	return "an object that exists is not replaced", p.refused(ctx, "once", objectstore.WantContent(first), err,
-		"the store takes conditional puts and replaces objects all the same (it ignores If-None-Match: *): two brokers could overwrite each other's work; "+
+		"the store overwrites objects on conditional puts (it ignores If-None-Match: *): two brokers could overwrite each other's work; "+
 			"use a store, or a version of it, that honours them")
 }
 
-// refused judges the answer to a second creation of an object, which must have failed and changed nothing.
+// refused checks that a second conditional create failed and left the object unchanged.
 func (p *patient) refused(ctx context.Context, name string, first objectstore.Want, err error, lie string) error {
 	switch {
 	case err == nil:
@@ -92,12 +92,12 @@ func (p *patient) refused(ctx context.Context, name string, first objectstore.Wa
 		return err
 	}
 	if err = objectstore.ReadBack(ctx, p.b, p.key(name), first); errors.Is(err, objectstore.ErrCorrupt) {
-		return fault("the store refuses a conditional put and replaces the object all the same: do not use it")
+		return fault("the store rejects a conditional put but still overwrites the object: do not use it")
 	}
 	return err
 }
 
-// multipart makes an object of two parts, fails to create it a second time, and gives that second upload up.
+// multipart uploads an object in two parts, checks that a second upload is rejected, and aborts it.
 func (p *patient) multipart(ctx context.Context) (string, error) {
 	data, create := content(objectstore.MinPart+1000), objectstore.PutOptions{IfAbsent: true}
 	want := objectstore.WantContent(objectstore.ContentOf(data))
@@ -110,27 +110,27 @@ func (p *patient) multipart(ctx context.Context) (string, error) {
 		if err != nil {
 			return "", err
 		}
-		return "", fault("an object that was uploaded in parts is not what was sent: do not use this store (%s)", said(back))
+		return "", fault("a multipart upload was read back with different content: do not use this store (%s)", said(back))
 	}
 	up, err := p.upload(ctx, "parts", create, []byte("the second"))
-	err = p.refused(ctx, "parts", want, err, "the store ignores conditions when an upload in parts is completed (If-None-Match: *): two brokers could "+
+	err = p.refused(ctx, "parts", want, err, "the store ignores conditions when completing a multipart upload (If-None-Match: *): two brokers could "+
 		"overwrite each other's segments above 256 MiB; use a store, or a version of it, that honours them")
 	if err != nil {
 		return "", err
 	}
-	if up == nil { // its begin had no answer
-		return "objects can be uploaded in parts", nil
+	if up == nil { // StartUpload got no response
+		return "multipart uploads work", nil
 	}
 	if err := up.Abort(ctx); err != nil {
 		return "", err
 	}
 	if _, err := up.Parts(ctx); !errors.Is(err, objectstore.ErrNoUpload) {
-		return "", warn("an upload in parts that was given up is still there, and may cost: have a lifecycle rule that aborts incomplete uploads")
+		return "", warn("an aborted multipart upload still exists and may incur charges: add a lifecycle rule that aborts incomplete uploads")
 	}
-	return "objects can be uploaded in parts, and uploads be given up", nil
+	return "multipart uploads can be completed and aborted", nil
 }
 
-// upload carries out an upload in parts.
+// upload performs a multipart upload.
 func (p *patient) upload(ctx context.Context, name string, opts objectstore.PutOptions, parts ...[]byte) (objectstore.Upload, error) {
 	up, err := p.b.StartUpload(ctx, p.key(name), opts)
 	if err != nil {
@@ -151,22 +151,22 @@ func (p *patient) upload(ctx context.Context, name string, opts objectstore.PutO
 	return up, err
 }
 
-// checksum sends damaged bytes.
+// checksum checks that the store rejects data with a wrong checksum.
 func (p *patient) checksum(ctx context.Context) (string, error) {
 	key := p.key("damaged")
 	p.keys = append(p.keys, key)
 	err := objectstore.PutDamaged(ctx, p.b, key)
 	switch {
 	case err == nil:
-		return "", fault("the store takes bytes that do not have their checksum: what is damaged on the way would be stored; add checksums=none to the URL, " +
-			"then everything is read back")
+		return "", fault("the store accepts data with a wrong checksum, so corruption in transit goes undetected; add checksums=none to the URL " +
+			"to verify uploads by reading them back")
 	case errors.Is(err, objectstore.ErrCorrupt), errors.Is(err, objectstore.ErrInvalid):
-		return "bytes that were damaged on the way are refused", nil
+		return "data with a wrong checksum is rejected", nil
 	}
 	return "", err
 }
 
-// clock compares the store's clock with this machine's. A folder has none of its own, and no line.
+// clock compares the store's clock with this machine's. Directory buckets are skipped.
 func (p *patient) clock(ctx context.Context) {
 	asked, cancel := limited(ctx)
 	info, err := p.b.Head(asked, p.first)
@@ -180,14 +180,14 @@ func (p *patient) clock(ctx context.Context) {
 			skew, way = ahead, "ahead of"
 		}
 		if err == nil && skew > MaxSkew {
-			err = fault("the store's clock is %v %s this machine's: set whichever is wrong, best by NTP; beyond 15 minutes stores refuse everything",
+			err = fault("the store's clock is %v %s this machine's: synchronize both with NTP; stores reject all requests beyond 15 minutes",
 				skew.Round(time.Second), way)
 		}
 		return "the store's clock agrees with this machine's", err
 	})
 }
 
-// rules looks at what the store does by itself. Buckets that cannot tell have no line.
+// rules checks the lifecycle rules and versioning, if the bucket supports them.
 func (p *patient) rules(ctx context.Context) {
 	asked, cancel := limited(ctx)
 	r, err := objectstore.RulesOf(asked, p.b, "")
@@ -198,12 +198,12 @@ func (p *patient) rules(ctx context.Context) {
 	p.check(ctx, "lifecycle", func(context.Context) (string, error) {
 		switch {
 		case err != nil:
-			return "", warn("the bucket's rules cannot be read: allow s3:GetLifecycleConfiguration and s3:GetBucketVersioning, or see for yourself that no "+
+			return "", warn("the bucket's rules cannot be read: allow s3:GetLifecycleConfiguration and s3:GetBucketVersioning, or check manually that no "+
 				"rule deletes objects (%s)", said(err))
 		case len(r.Expire) > 0:
-			return "", fault("a lifecycle rule deletes objects that Malachi still needs: remove it, or except this prefix (%s)", strings.Join(r.Expire, ", "))
+			return "", fault("a lifecycle rule deletes objects that Malachi still needs: remove it, or exclude this prefix (%s)", strings.Join(r.Expire, ", "))
 		case len(r.Archive) > 0:
-			return "", fault("a lifecycle rule archives objects, which then cannot be read at once: remove it, or except this prefix (%s)", strings.Join(r.Archive, ", "))
+			return "", fault("a lifecycle rule archives objects, which makes them unreadable: remove it, or exclude this prefix (%s)", strings.Join(r.Archive, ", "))
 		}
 		return "no rule deletes or archives objects", nil
 	})
@@ -212,16 +212,16 @@ func (p *patient) rules(ctx context.Context) {
 	}
 	p.check(ctx, "versioning", func(context.Context) (string, error) {
 		if r.KeepsDeleted {
-			return "", warn("the bucket keeps what is deleted as older versions, which cost: add a lifecycle rule that removes noncurrent versions after some days")
+			return "", warn("the bucket keeps deleted objects as noncurrent versions, which incur charges: add a lifecycle rule that removes noncurrent versions after a few days")
 		}
-		return "what is deleted does not stay as older versions for ever", nil
+		return "deleted objects are not kept indefinitely as noncurrent versions", nil
 	})
 }
 
-// remove deletes everything that was written and looks whether it is gone.
+// remove deletes all test objects and uploads, and verifies the deletions.
 func (p *patient) remove(ctx context.Context) (string, error) {
 	var all error
-	if left, err := p.b.ListUploads(ctx, p.prefix, "", 0); err == nil { // one whose begin had no answer is found only so
+	if left, err := p.b.ListUploads(ctx, p.prefix, "", 0); err == nil { // finds uploads whose StartUpload response was lost
 		for _, u := range left.Uploads {
 			p.uploads = append(p.uploads, p.b.ResumeUpload(u.Key, u.ID))
 		}
@@ -231,12 +231,12 @@ func (p *patient) remove(ctx context.Context) (string, error) {
 	}
 	for _, err := range objectstore.Erase(ctx, p.b, p.keys) {
 		if errors.Is(err, objectstore.ErrStillThere) {
-			return "", fault("the store says that it deleted an object and keeps it: what expires would stay and cost; remove %s by hand", p.prefix)
+			return "", fault("the store acknowledges deletes but keeps the objects, so expired data would incur charges; remove %s manually", p.prefix)
 		}
 		all = errors.Join(all, err)
 	}
 	if all != nil {
-		return "", fault("what was written under %s could not be removed: %s", p.prefix, Explain(all))
+		return "", fault("test objects under %s could not be removed: %s", p.prefix, Explain(all))
 	}
-	return "what is deleted is gone; nothing of this examination is left", nil
+	return "deletes work; all test objects were removed", nil
 }

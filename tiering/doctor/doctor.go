@@ -1,7 +1,6 @@
-// Package doctor tries out whether a bucket does what Malachi needs of it, and says what to do where it does not.
+// Package doctor checks that a bucket meets Malachi's requirements, and suggests fixes.
 //
-// Everything that it writes lies under one random prefix and is removed at the end, also when the caller's context has ended meanwhile. It has no
-// goroutines. What it finds holds for the bucket as it was given: with retries, if package retry is around it, so that a single lost answer is no fault.
+// It writes under one random prefix and cleans up afterwards, even if the context is canceled. It starts no goroutines. If the bucket is wrapped by package retry, transient errors are not reported as faults.
 package doctor
 
 import (
@@ -15,13 +14,13 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// Level is how much a finding matters.
+// Level is the severity of a finding.
 type Level string
 
 // The levels.
 const (
 	OK      Level = "ok"
-	Warning Level = "warning" // it works, and there is something to know
+	Warning Level = "warning" // usable, with a caveat
 	Fault   Level = "fault"   // records may be lost, or cannot be stored, found or removed
 )
 
@@ -32,13 +31,13 @@ type Finding struct {
 	Text  string `json:"text"`
 }
 
-// patience is what one check may take.
+// patience limits each check.
 const patience = time.Minute
 
 // MaxSkew is how far the store's clock may be from this machine's.
 const MaxSkew = time.Minute
 
-// Examine carries out all checks. If the first put fails there is one finding that says why: no other check would tell more.
+// Examine runs all checks. If the first put fails, it returns only that finding.
 func Examine(ctx context.Context, b objectstore.Bucket) []Finding {
 	p := newPatient(b)
 	if !p.check(ctx, "put", p.put) {
@@ -57,7 +56,7 @@ func Examine(ctx context.Context, b objectstore.Bucket) []Finding {
 	return p.found
 }
 
-// Brief carries out what a broker looks at when it starts: does the bucket answer, are conditional puts true, is the clock right. It returns faults only.
+// Brief runs a broker's startup checks: reachability, conditional puts and clock skew. It returns only faults.
 func Brief(ctx context.Context, b objectstore.Bucket) []Finding {
 	p := newPatient(b)
 	if p.check(ctx, "conditional put", p.conditional) {
@@ -70,14 +69,14 @@ func Brief(ctx context.Context, b objectstore.Bucket) []Finding {
 	return out
 }
 
-// patient is a bucket under examination.
+// patient holds the state of one run.
 type patient struct {
 	b       objectstore.Bucket
 	prefix  string
 	keys    []string
 	uploads []objectstore.Upload
 	found   []Finding
-	// first is an object that is there, put between from and to by this machine's clock.
+	// first is the key of an object written between from and to, by the local clock.
 	first    string
 	from, to time.Time
 }
@@ -85,10 +84,10 @@ type patient struct {
 func newPatient(b objectstore.Bucket) *patient {
 	var id [8]byte
 	_, _ = rand.Read(id[:])                                                    // never fails
-	return &patient{b: b, prefix: "doctor-" + hex.EncodeToString(id[:]) + "-"} // without a slash: a folder would be left where a bucket is one
+	return &patient{b: b, prefix: "doctor-" + hex.EncodeToString(id[:]) + "-"} // no slash, which would leave a subdirectory in a directory bucket
 }
 
-// complaint is a finding that is not fine, as an error. An error that is none is the store's, and a fault.
+// complaint carries a warning or fault from a check. Any other error is a store failure and counts as a fault.
 type complaint struct {
 	level Level
 	text  string
@@ -100,10 +99,10 @@ func fault(format string, args ...any) error { return complaint{Fault, fmt.Sprin
 func warn(format string, args ...any) error  { return complaint{Warning, fmt.Sprintf(format, args...)} }
 
 func limited(ctx context.Context) (context.Context, context.CancelFunc) {
-	return context.WithTimeoutCause(ctx, patience, fmt.Errorf("no answer within %v", patience))
+	return context.WithTimeoutCause(ctx, patience, fmt.Errorf("no response within %v", patience))
 }
 
-// check carries out one check and reports whether it found no fault.
+// check runs one check, records its finding, and reports whether it found no fault.
 func (p *patient) check(ctx context.Context, name string, do func(context.Context) (string, error)) bool {
 	ctx, cancel := limited(ctx)
 	defer cancel()

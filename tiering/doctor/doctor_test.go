@@ -52,7 +52,6 @@ func TestHealthy(t *testing.T) {
 	clean(t, mem)
 }
 
-// TestFaults: each fault that stays is found by the check that it breaks, and its line says what.
 func TestFaults(t *testing.T) {
 	for name, c := range map[string]struct {
 		fault memstore.Fault
@@ -64,22 +63,22 @@ func TestFaults(t *testing.T) {
 	}{
 		"throttled":    {fault: memstore.Fault{Kind: memstore.Throttle503}, want: []string{"put: fault"}, says: "SlowDown", brief: []string{"conditional put: fault"}},
 		"broken":       {fault: memstore.Fault{Kind: memstore.Internal500}, want: []string{"put: fault"}, says: "InternalError", brief: []string{"conditional put: fault"}},
-		"silent":       {fault: memstore.Fault{Kind: memstore.HangBefore}, want: []string{"put: fault"}, says: "does not answer", brief: []string{"conditional put: fault"}},
+		"silent":       {fault: memstore.Fault{Kind: memstore.HangBefore}, want: []string{"put: fault"}, says: "is unreachable", brief: []string{"conditional put: fault"}},
 		"denied":       {fault: memstore.Fault{Kind: memstore.Denied403}, want: []string{"put: fault"}, says: "credentials", brief: []string{"conditional put: fault"}},
 		"expired":      {fault: memstore.Fault{Kind: memstore.Expired403}, want: []string{"put: fault"}, says: "expired", brief: []string{"conditional put: fault"}},
 		"damages puts": {fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Put}, want: []string{"put: fault"}, brief: []string{"conditional put: fault"}},
-		"damages gets": {fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Get}, want: []string{"put: fault"}, says: "other bytes", brief: []string{"conditional put: fault"}},
+		"damages gets": {fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Get}, want: []string{"put: fault"}, says: "different content", brief: []string{"conditional put: fault"}},
 		"hides":        {fault: memstore.Fault{Kind: memstore.Delayed, Op: memstore.Put}, want: []string{"put: fault"}, brief: []string{"conditional put: fault"}},
-		"wrong range":  {fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Get, Skip: 1, Times: 1}, want: []string{"range: fault"}, says: "other bytes"},
-		"no lists":     {fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.List}, want: []string{"list: fault"}, says: "list is refused"},
+		"wrong range":  {fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Get, Skip: 1, Times: 1}, want: []string{"range: fault"}, says: "wrong data"},
+		"no lists":     {fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.List}, want: []string{"list: fault"}, says: "list is denied"},
 		"stale lists":  {fault: memstore.Fault{Kind: memstore.StaleList, Op: memstore.List}, want: []string{"list: warning"}},
 		"unconditional": {fault: memstore.Fault{Kind: memstore.Unconditional, Op: memstore.Put}, want: []string{"conditional put: fault"}, says: "If-None-Match",
 			brief: []string{"conditional put: fault"}},
-		"never creates":       {fault: memstore.Fault{Kind: memstore.Precondition412, Op: memstore.Put, Skip: 1, Times: 1}, want: []string{"conditional put: fault"}, says: "refuses to create"},
+		"never creates":       {fault: memstore.Fault{Kind: memstore.Precondition412, Op: memstore.Put, Skip: 1, Times: 1}, want: []string{"conditional put: fault"}, says: "rejects a conditional put"},
 		"unconditional parts": {fault: memstore.Fault{Kind: memstore.Unconditional, Op: memstore.Complete}, want: []string{"multipart: fault"}, says: "256 MiB"},
 		"damages parts":       {fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Complete}, want: []string{"multipart: fault"}},
-		"no parts":            {fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.PutPart}, want: []string{"multipart: fault"}, says: "put part is refused"},
-		"no abort":            {fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.Abort, Times: 1}, want: []string{"multipart: fault"}, says: "abort is refused"},
+		"no parts":            {fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.PutPart}, want: []string{"multipart: fault"}, says: "put part is denied"},
+		"no abort":            {fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.Abort, Times: 1}, want: []string{"multipart: fault"}, says: "abort is denied"},
 		"no checksums":        {fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Put, Skip: 3}, want: []string{"checksum: fault"}, says: "checksums=none"},
 		"ahead":               {skew: 3 * time.Minute, want: []string{"clock: fault"}, says: "3m0s ahead", brief: []string{"clock: fault"}},
 		"behind":              {skew: -3 * time.Minute, want: []string{"clock: fault"}, says: "3m0s behind", brief: []string{"clock: fault"}},
@@ -88,8 +87,8 @@ func TestFaults(t *testing.T) {
 		"archives":            {rules: objectstore.Rules{Archive: []string{"cold"}}, want: []string{"lifecycle: fault"}, says: "cold"},
 		"versions":            {rules: objectstore.Rules{KeepsDeleted: true}, want: []string{"versioning: warning"}},
 		"rules denied":        {fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.Rules}, want: []string{"lifecycle: warning"}, says: "s3:GetLifecycleConfiguration"},
-		"keeps":               {fault: memstore.Fault{Kind: memstore.DeleteNothing}, want: []string{"delete: fault"}, says: "keeps it", brief: []string{"delete: fault"}},
-		"no deletes":          {fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.Delete}, want: []string{"delete: fault"}, says: "delete is refused", brief: []string{"delete: fault"}},
+		"keeps":               {fault: memstore.Fault{Kind: memstore.DeleteNothing}, want: []string{"delete: fault"}, says: "keeps the objects", brief: []string{"delete: fault"}},
+		"no deletes":          {fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.Delete}, want: []string{"delete: fault"}, says: "delete is denied", brief: []string{"delete: fault"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -130,7 +129,6 @@ func TestFaults(t *testing.T) {
 	}
 }
 
-// TestTransient: what happens once, at any request, is waited out and is no fault.
 func TestTransient(t *testing.T) {
 	for _, c := range []struct {
 		kind  memstore.FaultKind
@@ -162,7 +160,6 @@ func TestTransient(t *testing.T) {
 	}
 }
 
-// TestInterrupted: whoever presses Ctrl-C leaves nothing behind.
 func TestInterrupted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mem := memstore.New(memstore.Config{})
@@ -177,7 +174,7 @@ func TestInterrupted(t *testing.T) {
 	})
 }
 
-// TestGateway: a real S3 server is healthy by either driver, and what people get wrong is told on a line each.
+// A real S3 server passes with both drivers, and common misconfigurations get one-line explanations.
 func TestGateway(t *testing.T) {
 	g := objecttest.StartGateway(t)
 	t.Setenv("AWS_ACCESS_KEY_ID", g.Access)
@@ -191,7 +188,7 @@ func TestGateway(t *testing.T) {
 		"minio://" + host + "/" + bucket + "?tls=false":                   "",
 		"s3://not-there" + s3:                                             "there is no such bucket",
 		"minio://" + host + "/not-there?tls=false":                        "there is no such bucket",
-		"s3://" + bucket + "?path_style=true&endpoint=http://127.0.0.1:1": "does not answer",
+		"s3://" + bucket + "?path_style=true&endpoint=http://127.0.0.1:1": "is unreachable",
 	} {
 		if found := examine(t, url); len(not(found)) > 0 && want == "" || want != "" && (len(found) != 1 || !strings.Contains(found[0].Text, want)) {
 			t.Errorf("%s: %+v", url, found)

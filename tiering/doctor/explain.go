@@ -11,7 +11,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// Explain is an error of a bucket on one line, with what to do about it.
+// Explain formats a bucket error as one line with a suggested fix.
 func Explain(err error) string {
 	const none = "there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give this machine a role"
 	e, ok := errors.AsType[*objectstore.Error](err)
@@ -23,7 +23,7 @@ func Explain(err error) string {
 	}
 	switch {
 	case e.Code == objectstore.CodeClockSkew:
-		return "the store refuses because this machine's clock is more than 15 minutes from its own: set the clock, best by NTP"
+		return "the store rejects requests because this machine's clock is more than 15 minutes from its own: synchronize it with NTP"
 	case e.Code == objectstore.CodeExpiredToken:
 		return "the credentials have expired: get new ones"
 	case errors.Is(err, objectstore.ErrNoBucket):
@@ -33,20 +33,20 @@ func Explain(err error) string {
 	case e.Code == objectstore.CodeArchived:
 		return said(err)
 	case errors.Is(err, objectstore.ErrDenied):
-		return e.Op + " is refused: check the credentials, and that they may do this (" + said(err) + ")"
-	case strings.Contains(err.Error(), "get credentials") && strings.Contains(err.Error(), "StatusCode: "): // the service that gives them has answered, and not with any
-		return "the service that gives this machine credentials refuses or fails (" + said(err) + ")"
+		return e.Op + " is denied: check the credentials and their permissions (" + said(err) + ")"
+	case strings.Contains(err.Error(), "get credentials") && strings.Contains(err.Error(), "StatusCode: "): // the credential provider responded with an error
+		return "the credential provider returned an error (" + said(err) + ")"
 	case strings.Contains(err.Error(), "get credentials"): // the SDK has no error of its own for it
 		return none
 	case e.Status == 301 || e.Code == "AuthorizationHeaderMalformed":
 		return "the bucket is in another region: name it with region= in the URL (" + said(err) + ")"
 	case errors.Is(err, objectstore.ErrUnavailable) && e.Status == 0:
-		return "the store does not answer: check the endpoint and the network (" + said(err) + ")"
+		return "the store is unreachable: check the endpoint and the network (" + said(err) + ")"
 	}
-	return e.Op + " fails (" + said(err) + ")"
+	return e.Op + " failed (" + said(err) + ")"
 }
 
-// said is the shortest true account of what went wrong: the store's own words, or the network's.
+// said returns the underlying store or network error message.
 func said(err error) string {
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		return oneLine(op.Error())

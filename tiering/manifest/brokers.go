@@ -13,12 +13,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// Beside its manifests a cluster keeps one object that says where its brokers are found, so that one of them that has lost its disk asks the others before it founds a
-// cluster:
-//
-//	<cluster>/BROKERS
-//
-// It is the one object that is replaced. Its lines are "malachi-brokers 1 <cluster>", one host:port each, and the CRC32C of what stands before, in hex.
+// The object <cluster>/BROKERS lists the brokers' addresses, so that a broker that lost its disk contacts its peers before it bootstraps a new cluster. It is the only object that is overwritten. Its lines are "malachi-brokers 1 <cluster>", one host:port per broker, and the hex CRC32C of the preceding text.
 const (
 	brokersFormat = "malachi-brokers "
 	maxAddress    = 256
@@ -26,7 +21,7 @@ const (
 	maxBrokers = 1 << 20
 )
 
-// BrokersKey is the name of that object.
+// BrokersKey returns the key of a cluster's broker list.
 func BrokersKey(c storage.ClusterID) string { return c.String() + "/BROKERS" }
 
 func encodeBrokers(c storage.ClusterID, addresses []string) []byte {
@@ -59,10 +54,10 @@ func decodeBrokers(c storage.ClusterID, file []byte) (addresses []string, err er
 	return addresses, nil
 }
 
-// WriteBrokers records the RPC addresses of a cluster's brokers in place of those that were there. Errors are those of objectstore.
+// WriteBrokers overwrites a cluster's list of RPC addresses. Errors are those of objectstore.
 func WriteBrokers(ctx context.Context, b objectstore.Bucket, c storage.ClusterID, addresses []string) error {
 	if _, err := b.Put(ctx, BrokersKey(c), objectstore.ContentOf(encodeBrokers(c, addresses)), objectstore.PutOptions{}); err != nil {
-		return fmt.Errorf("record brokers: %w", err)
+		return fmt.Errorf("write broker list: %w", err)
 	}
 	return nil
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// TestBrokersOfACluster: what was recorded last is read, and nothing that is damaged, another cluster's, or of a newer format.
+// Corrupt, foreign and newer-format lists are rejected.
 func TestBrokersOfACluster(t *testing.T) {
 	b := memstore.New(memstore.Config{})
 	if _, err := ReadBrokers(t.Context(), b, theCluster); !errors.Is(err, objectstore.ErrNotFound) {

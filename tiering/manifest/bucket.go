@@ -34,17 +34,16 @@ const (
 	groupsSuffix = ".groups"
 )
 
-// probes is how many versions above the highest one seen a reader asks for by name. Lists have been seen to lag; a manifest is written after some
-// changes, so that the next one is not far.
+// probes is how many versions above the highest listed one are checked with HEAD. Listings can be stale, and consecutive manifests usually have nearby versions.
 const probes = 16
 
-// Prefix is what the names of all manifests of a cluster begin with.
+// Prefix returns the key prefix of a cluster's manifests.
 func Prefix(c storage.ClusterID) string { return c.String() + "/m1/" }
 
-// GroupsPrefix is what the names of all that is recorded of a cluster's consumer groups begin with.
+// GroupsPrefix returns the key prefix of a cluster's consumer group backups.
 func GroupsPrefix(c storage.ClusterID) string { return c.String() + "/g1/" }
 
-// prefix is what the names of all versions of r begin with.
+// prefix returns the key prefix shared by all versions of r.
 func (r Ref) prefix() string {
 	if r.Groups {
 		return GroupsPrefix(r.Cluster) + r.Topic.String() + "/"
@@ -55,7 +54,7 @@ func (r Ref) prefix() string {
 	return Prefix(r.Cluster) + r.Topic.String() + "/"
 }
 
-// Key is the name in a bucket.
+// Key returns the object key.
 func (r Ref) Key() string { return fmt.Sprintf("%s%020d%s", r.prefix(), r.Version, r.suffix()) }
 
 func (r Ref) suffix() string {
@@ -65,7 +64,7 @@ func (r Ref) suffix() string {
 	return suffix
 }
 
-// ParseKey reads what Key wrote. Anything else is an error: storage.ErrInvalid.
+// ParseKey is the inverse of Key. Other keys yield storage.ErrInvalid.
 func ParseKey(c storage.ClusterID, key string) (Ref, error) {
 	r := Ref{Cluster: c}
 	rest, groups := strings.CutPrefix(key, GroupsPrefix(c))
@@ -78,8 +77,8 @@ func ParseKey(c storage.ClusterID, key string) (Ref, error) {
 		r.Topic, err1 = storage.ParseTopicUID(of)
 	}
 	r.Version, err2 = strconv.ParseUint(strings.TrimSuffix(version, r.suffix()), 10, 64)
-	if err1 != nil || err2 != nil || r.Version == 0 || r.Key() != key { // no second spelling
-		return Ref{}, fmt.Errorf("object %.200q is no manifest of cluster %s: %w", key, c, storage.ErrInvalid)
+	if err1 != nil || err2 != nil || r.Version == 0 || r.Key() != key { // accept only the canonical form
+		return Ref{}, fmt.Errorf("object %.200q is not a manifest of cluster %s: %w", key, c, storage.ErrInvalid)
 	}
 	return r, nil
 }
@@ -90,16 +89,13 @@ type Manifest interface {
 	Encode() ([]byte, error)
 }
 
-// Ref is the topic's name in a bucket.
+// Ref identifies this manifest in a bucket.
 func (t *Topic) Ref() Ref { return Ref{Cluster: t.Cluster, Topic: t.UID, Version: t.MetaVersion} }
 
-// Ref is the cluster's name in a bucket.
+// Ref identifies this manifest in a bucket.
 func (c *Cluster) Ref() Ref { return Ref{Cluster: c.Cluster, Version: c.Version} }
 
-// Write stores m under its name. Nothing is ever overwritten: the same version with the same content, whoever stored it, is success. When it returns
-// nil the manifest is durable. Errors: storage.ErrConflict (the name holds another content: two states claim one version, a person has to look),
-// storage.ErrCorrupt or storage.ErrNewerFormat (what the name holds cannot be read), those of Encode, or objectstore's; after one that is
-// objectstore.Unknown it may have been stored, and Write may be called again.
+// Write durably stores m and never overwrites. An existing manifest with the same version and content counts as success. Errors: storage.ErrConflict (the version has different content, which needs an operator), storage.ErrCorrupt or ErrNewerFormat (the existing object is unreadable), those of Encode, or objectstore's. Write is safe to retry after an unknown outcome.
 func Write(ctx context.Context, b objectstore.Bucket, m Manifest) error {
 	file, err := m.Encode()
 	if err != nil {
@@ -116,7 +112,7 @@ func Write(ctx context.Context, b objectstore.Bucket, m Manifest) error {
 	}
 	there, err := read(ctx, b, key)
 	if err != nil {
-		return fmt.Errorf("compare manifest %s with what is there: %w", key, err)
+		return fmt.Errorf("read existing manifest %s: %w", key, err)
 	}
 	if bytes.Equal(there, file) {
 		return nil
@@ -124,14 +120,14 @@ func Write(ctx context.Context, b objectstore.Bucket, m Manifest) error {
 	same, err := sameContent(there, m, file)
 	switch {
 	case err != nil:
-		return fmt.Errorf("manifest %s is there and cannot be read: %w", key, err)
+		return fmt.Errorf("manifest %s exists but is unreadable: %w", key, err)
 	case !same:
-		return fmt.Errorf("manifest %s is there with another content: %w", key, storage.ErrConflict)
+		return fmt.Errorf("manifest %s exists with different content: %w", key, storage.ErrConflict)
 	}
 	return nil
 }
 
-// sameContent compares what another build may have written in other bytes: read and written again.
+// sameContent compares after re-encoding, because another build may encode the same content differently.
 func sameContent(there []byte, m Manifest, file []byte) (bool, error) {
 	var again Manifest
 	var err error
@@ -150,14 +146,12 @@ func sameContent(there []byte, m Manifest, file []byte) (bool, error) {
 	return err == nil && bytes.Equal(b, file), err
 }
 
-// Newest reads the manifest of a topic with the highest version. A list is a hint: versions just above what it shows are asked for by name. One that is
-// there and cannot be used is an error that names it, and never a reason to take the one before; ReadTopic reads that one for whoever decides so.
-// Errors: objectstore.ErrNotFound (the topic has no manifest here), storage.ErrCorrupt, storage.ErrNewerFormat, or objectstore's.
+// Newest reads a topic's manifest with the highest version, probing past a possibly stale listing. It never falls back to an older version; use NewestReadable or ReadTopic for that. Errors: objectstore.ErrNotFound (no manifest), storage.ErrCorrupt, storage.ErrNewerFormat, or objectstore's.
 func Newest(ctx context.Context, b objectstore.Bucket, c storage.ClusterID, topic storage.TopicUID) (*Topic, error) {
 	return newest(ctx, b, Ref{Cluster: c, Topic: topic}, ReadTopic)
 }
 
-// NewestCluster is Newest for what is cluster-wide.
+// NewestCluster is Newest for the cluster manifest.
 func NewestCluster(ctx context.Context, b objectstore.Bucket, c storage.ClusterID) (*Cluster, error) {
 	return newest(ctx, b, Ref{Cluster: c}, ReadCluster)
 }
@@ -178,13 +172,13 @@ func newest[T any](ctx context.Context, b objectstore.Bucket, r Ref, readAt func
 		return none, objectstore.Fail("read manifest", r.prefix(), objectstore.ErrNotFound, nil)
 	}
 	m, err := readAt(ctx, b, r)
-	if errors.Is(err, objectstore.ErrNotFound) { // it was shown: that it is gone says nothing about the topic
-		return none, objectstore.Fail("read manifest", r.Key(), objectstore.ErrUnavailable, errors.New("the store lists it and says that it is not there"))
+	if errors.Is(err, objectstore.ErrNotFound) { // it was listed, so this does not mean that the topic has no manifest
+		return none, objectstore.Fail("read manifest", r.Key(), objectstore.ErrUnavailable, errors.New("the object is listed but was not found"))
 	}
 	return m, err
 }
 
-// probe is the highest version that is found by name from r's upwards.
+// probe returns the highest version that HEAD requests find, starting from r's.
 func probe(ctx context.Context, b objectstore.Bucket, r Ref) (uint64, error) {
 	best := r.Version
 	for v := best + 1; v != 0 && v <= best+probes; v++ {
@@ -200,8 +194,7 @@ func probe(ctx context.Context, b objectstore.Bucket, r Ref) (uint64, error) {
 	return best, nil
 }
 
-// Versions lists the versions of a topic's manifest, or of the cluster's, that the store shows, in rising order. r's own version does not matter. Names
-// that are none are passed over; Topics tells them.
+// Versions lists the versions of r's manifest in ascending order, ignoring r.Version and unparsable keys.
 func Versions(ctx context.Context, b objectstore.Bucket, r Ref) ([]uint64, error) {
 	var out []uint64
 	err := list(ctx, b, r.prefix(), func(key string) {
@@ -212,7 +205,7 @@ func Versions(ctx context.Context, b objectstore.Bucket, r Ref) ([]uint64, error
 	return out, err
 }
 
-// Beyond returns the highest version above r's that the store shows, 0 if it shows none.
+// Beyond returns the highest listed version above r's, or 0.
 func Beyond(ctx context.Context, b objectstore.Bucket, r Ref) (uint64, error) {
 	best := uint64(0)
 	err := objectstore.EachAfter(ctx, b, r.prefix(), r.Key(), func(o objectstore.Info) error {
@@ -227,7 +220,7 @@ func Beyond(ctx context.Context, b objectstore.Bucket, r Ref) (uint64, error) {
 	return best, nil
 }
 
-// Topics lists the topics that have a manifest, in the order of their uids, and the names among the manifests that are none, for a person.
+// Topics lists the topics that have a manifest, in UID order, and any unparsable keys.
 func Topics(ctx context.Context, b objectstore.Bucket, c storage.ClusterID) (topics []storage.TopicUID, strange []string, err error) {
 	err = list(ctx, b, Prefix(c), func(key string) {
 		r, err := ParseKey(c, key)
@@ -241,7 +234,7 @@ func Topics(ctx context.Context, b objectstore.Bucket, c storage.ClusterID) (top
 	return topics, strange, err
 }
 
-// list walks over all names.
+// list calls each for every key with the prefix.
 func list(ctx context.Context, b objectstore.Bucket, prefix string, each func(key string)) error {
 	err := objectstore.Each(ctx, b, prefix, func(o objectstore.Info) error {
 		each(o.Key)
@@ -253,7 +246,7 @@ func list(ctx context.Context, b objectstore.Bucket, prefix string, each func(ke
 	return nil
 }
 
-// Readable reads the manifest of a ref and says why it can't be used, or nil.
+// Readable returns the error from reading the manifest r, if any.
 func Readable(ctx context.Context, b objectstore.Bucket, r Ref) (err error) {
 	if r.Topic.IsZero() {
 		_, err = ReadCluster(ctx, b, r)
@@ -263,13 +256,12 @@ func Readable(ctx context.Context, b objectstore.Bucket, r Ref) (err error) {
 	return err
 }
 
-// ReadTopic reads one manifest of a topic. Errors: objectstore.ErrNotFound, storage.ErrCorrupt (also if it is another one than its name says),
-// storage.ErrNewerFormat, or objectstore's. Each names the object.
+// ReadTopic reads one topic manifest. Errors include the key: objectstore.ErrNotFound, storage.ErrCorrupt (also if the content does not match the key), storage.ErrNewerFormat, or objectstore's.
 func ReadTopic(ctx context.Context, b objectstore.Bucket, r Ref) (*Topic, error) {
 	return readAs(ctx, b, r, DecodeTopic)
 }
 
-// ReadCluster is ReadTopic for what is cluster-wide.
+// ReadCluster is ReadTopic for the cluster manifest.
 func ReadCluster(ctx context.Context, b objectstore.Bucket, r Ref) (*Cluster, error) {
 	return readAs(ctx, b, r, DecodeCluster)
 }
@@ -289,7 +281,7 @@ func readAs[T Manifest](ctx context.Context, b objectstore.Bucket, r Ref, decode
 	return m, nil
 }
 
-// read fetches a file. What is too large for one is not fetched.
+// read downloads a manifest, rejecting oversized objects first.
 func read(ctx context.Context, b objectstore.Bucket, key string) (_ []byte, err error) {
 	body, info, err := b.Get(ctx, key, objectstore.Whole)
 	if err != nil {
@@ -306,8 +298,7 @@ func read(ctx context.Context, b objectstore.Bucket, key string) (_ []byte, err 
 	return io.ReadAll(io.LimitReader(body, limit+1)) // grows with what arrives, not with what was announced
 }
 
-// NewestReadable is a topic's newest manifest, or, if that is damaged, the newest before it that can be read, with a note that says so: a person decides
-// whether to restore from it. One of a newer format is no damage.
+// NewestReadable is like Newest, but falls back to older versions on corruption and returns a warning for the operator. A newer format does not cause a fallback.
 func NewestReadable(ctx context.Context, b objectstore.Bucket, cluster storage.ClusterID, uid storage.TopicUID) (m *Topic, note string, err error) {
 	m, err = Newest(ctx, b, cluster, uid)
 	if !errors.Is(err, storage.ErrCorrupt) {
@@ -324,7 +315,7 @@ func NewestReadable(ctx context.Context, b objectstore.Bucket, cluster storage.C
 		if errors.Is(oerr, storage.ErrCorrupt) {
 			continue
 		}
-		return older, fmt.Sprintf("its newest manifest is damaged, so this is by version %d: what was deleted since may come back", v), oerr
+		return older, fmt.Sprintf("its newest manifest is damaged, so version %d is used: data deleted since then may reappear", v), oerr
 	}
 	return nil, "", err
 }

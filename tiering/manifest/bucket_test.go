@@ -40,7 +40,6 @@ func put(t *testing.T, b objectstore.Bucket, key string, data []byte) {
 	}
 }
 
-// TestNames: the names of manifests are in the order of versions, read back, and have one spelling.
 func TestNames(t *testing.T) {
 	last := ""
 	for _, v := range []uint64{1, 9, 10, 99_999, 1 << 40, 1<<64 - 1} {
@@ -94,8 +93,7 @@ func TestWriteOnce(t *testing.T) {
 	}
 }
 
-// TestNewest: the highest version counts; a list that lags does not hide one that is just above; one that cannot be used is named, and the one before is
-// read only by who asks for it.
+// An unreadable latest manifest is an error, not a reason to fall back.
 func TestNewest(t *testing.T) {
 	ctx := t.Context()
 	s := memstore.New(memstore.Config{})
@@ -143,7 +141,7 @@ func TestNewest(t *testing.T) {
 	}
 }
 
-// TestUnknownIsNotAbsent: whatever keeps a manifest from being seen is an error, and never an older one or none.
+// A store failure is an error, never an older manifest or "not found".
 func TestUnknownIsNotAbsent(t *testing.T) {
 	for _, op := range []memstore.Op{memstore.List, memstore.Head, memstore.Get} {
 		for _, kind := range []memstore.FaultKind{memstore.Internal500, memstore.Denied403, memstore.Throttle503, memstore.Expired403} {
@@ -179,7 +177,6 @@ func TestUnknownIsNotAbsent(t *testing.T) {
 	}
 }
 
-// TestHostileStore: whatever a store does to a write, one that says it succeeded has left the very bytes.
 func TestHostileStore(t *testing.T) {
 	inv.Covers(t, "INV-T9")
 	m := sampleAt(5)
@@ -224,7 +221,7 @@ func TestHostileStore(t *testing.T) {
 	}
 }
 
-// TestTopics: each topic with a manifest once, over many pages, and what is no manifest by name.
+// Topics are listed once across pages, and unparsable keys are reported.
 func TestTopics(t *testing.T) {
 	s := memstore.New(memstore.Config{})
 	for i := range 3 {
@@ -254,7 +251,6 @@ func (e endless) List(ctx context.Context, prefix, _ string, limit int) (objects
 	return page, err
 }
 
-// TestPagesEnd: a store whose pages do not go on is an error, and not the end of what there is, nor a list without end.
 func TestPagesEnd(t *testing.T) {
 	for _, there := range []int{0, 2} {
 		b := endless{memstore.New(memstore.Config{})}

@@ -8,8 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Check reports the first reason why t is not one state of a topic: storage.ErrInvalid. What it lets through has a whole lineage: first ranges that
-// cover the keyspace, children that cover each closed range, and, while the topic lives, exactly one owner of every position.
+// Check returns storage.ErrInvalid if t is inconsistent. In a valid topic the initial ranges cover the keyspace. In an active one, children also cover each sealed range, and every position has exactly one owner.
 func (t *Topic) Check() error {
 	switch {
 	case t.Cluster.IsZero() || t.UID.IsZero() || t.MetaVersion == 0:
@@ -36,7 +35,7 @@ func (t *Topic) Check() error {
 	for i := range t.Ranges {
 		r := &t.Ranges[i]
 		if r.ID.Topic != t.UID || i > 0 && CompareRanges(t.Ranges[i-1].ID, r.ID) >= 0 {
-			return invalid("range %s is of another topic or out of order", r.ID)
+			return invalid("range %s belongs to another topic or is out of order", r.ID)
 		}
 		if err := r.check(); err != nil {
 			return err
@@ -70,7 +69,7 @@ func (r *Range) check() error {
 	case r.State == RangeStub && len(r.Segments) > 0:
 		return invalid("range %s: a stub with segments", r.ID)
 	}
-	// Where the segments are known from: the entries of what was deleted may be gone, the rest has no gap.
+	// Deleted segments may have been removed from the front. The rest must be contiguous.
 	at := r.SealedEnd
 	if len(r.Segments) > 0 {
 		at = storage.EndBefore(r.Segments[0].Base)
@@ -85,7 +84,7 @@ func (r *Range) check() error {
 		case storage.EndBefore(s.Base) != at:
 			return invalid("range %s: segment %d begins at %d, the one before ends at %d", r.ID, s.Seq, s.Base, at)
 		case s.State == SegmentOpen && (i < len(r.Segments)-1 || r.State.Closed()):
-			return invalid("range %s: segment %d is open, but not the last of a range that has no end", r.ID, s.Seq)
+			return invalid("range %s: segment %d is open but is not the last segment of an unsealed range", r.ID, s.Seq)
 		}
 		if err := s.check(); err != nil {
 			return invalid("range %s: segment %d: %v", r.ID, s.Seq, err)
@@ -106,7 +105,7 @@ func (s *Segment) check() error {
 	case s.State < SegmentOpen || s.State > SegmentAbandoned:
 		return invalid("state %d", s.State)
 	case s.State != SegmentSealed && (s.End != storage.EndBefore(s.Base) || s.Bytes != 0 || s.Digest != 0 || s.Loss != nil || s.Object != nil):
-		return invalid("a seal of what is not sealed")
+		return invalid("unsealed segment has seal fields")
 	case s.State == SegmentSealed && s.End == storage.EndBefore(s.Base):
 		return invalid("sealed and empty")
 	case s.Loss != nil && (end < storage.EndBefore(s.Base) || end > s.End):
@@ -124,20 +123,20 @@ func (s *Segment) check() error {
 	case o.Attempt == 0 || o.Origin.IsZero() && o.Attempt > s.Attempt:
 		return invalid("an object under attempt %d of %d", o.Attempt, s.Attempt)
 	case !o.Origin.IsZero() && (o.Origin.Cluster.IsZero() || o.Origin.Topic.IsZero()):
-		return invalid("an object of half an origin")
+		return invalid("object has an incomplete origin")
 	case !text(o.Bucket, 1, MaxBucketURL) || secret(o.Bucket):
 		return invalid("the URL of its bucket is empty, too long or holds credentials")
 	}
 	return nil
 }
 
-// secret reports whether a text is a URL with credentials: nothing of them goes into a bucket.
+// secret reports whether s is a URL with credentials, which must not be written to a bucket.
 func secret(s string) bool {
 	u, err := url.Parse(s)
 	return err == nil && u.User != nil
 }
 
-// checkLineage checks what ranges say of each other.
+// checkLineage validates the parent-child relations between ranges.
 func (t *Topic) checkLineage() error {
 	byID := make(map[storage.RangeID]*Range, len(t.Ranges))
 	for i := range t.Ranges {
@@ -156,7 +155,7 @@ func (t *Topic) checkLineage() error {
 		for k, p := range r.Parents {
 			parent := byID[p.Range]
 			if parent == nil || !parent.State.Closed() || p.Slice != parent.Slice || p.End != parent.SealedEnd {
-				return invalid("range %s: parent %s is not a closed range of the topic with this slice and end", r.ID, p.Range)
+				return invalid("range %s: parent %s is not a sealed range of the topic with this slice and end", r.ID, p.Range)
 			}
 			if len(r.Parents) == 2 && (!r.Slice.Covers(p.Slice) || r.Parents[1-k].Range == p.Range) || !parent.Slice.Meets(r.Slice) {
 				return invalid("range %s: slice %s is not that of parent %s", r.ID, r.Slice, p.Range)
@@ -174,11 +173,11 @@ func (t *Topic) checkLineage() error {
 		return err // a deleted topic's heads were sealed and have no children
 	}
 	if !tiles(storage.Slice{}, owners) {
-		return invalid("the ranges without an end do not cover the keyspace once")
+		return invalid("the unsealed ranges do not cover the keyspace exactly once")
 	}
 	for i := range t.Ranges {
 		if r := &t.Ranges[i]; r.State.Closed() && !tiles(r.Slice, children[r.ID]) {
-			return invalid("range %s is closed, and its children do not cover its slice once", r.ID)
+			return invalid("range %s is sealed, but its children do not cover its slice exactly once", r.ID)
 		}
 	}
 	return nil
@@ -248,7 +247,7 @@ func (t *Topic) checkGroups() error {
 	for i := range t.Groups {
 		g := &t.Groups[i]
 		if !text(g.Name, 1, MaxName) || i > 0 && t.Groups[i-1].Name >= g.Name || g.Frontier.Topic != t.UID {
-			return invalid("group %.40q has no name, is out of order, or is of another topic", g.Name)
+			return invalid("group %.40q has no name, is out of order, or belongs to another topic", g.Name)
 		}
 		if err := g.Frontier.Check(); err != nil {
 			return invalid("group %.40q: %v", g.Name, err)
@@ -256,7 +255,7 @@ func (t *Topic) checkGroups() error {
 		for _, p := range g.Frontier.Positions {
 			r := byID[p.Range]
 			if r == nil || !r.Slice.Covers(p.Slice) || r.State.Closed() && storage.EndBefore(p.Offset) > r.SealedEnd {
-				return invalid("group %.40q: its position in range %s is none of the topic", g.Name, p.Range)
+				return invalid("group %.40q has an invalid position in range %s", g.Name, p.Range)
 			}
 		}
 	}

@@ -33,7 +33,7 @@ var (
 	deterministic = proto.MarshalOptions{Deterministic: true}
 )
 
-// Encode is the file of t. Equal topics give equal bytes. Errors: storage.ErrInvalid (Check), storage.ErrTooLarge.
+// Encode serializes t deterministically. Errors: storage.ErrInvalid (Check), storage.ErrTooLarge.
 func (t *Topic) Encode() ([]byte, error) {
 	if err := t.Check(); err != nil {
 		return nil, fmt.Errorf("manifest of topic %.40q: %w", t.Name, err)
@@ -45,7 +45,7 @@ func (t *Topic) Encode() ([]byte, error) {
 	return seal(kindTopic, p)
 }
 
-// Encode is the file of c. Errors: storage.ErrInvalid (Check), storage.ErrTooLarge.
+// Encode serializes c. Errors: storage.ErrInvalid (Check), storage.ErrTooLarge.
 func (c *Cluster) Encode() ([]byte, error) {
 	if err := c.Check(); err != nil {
 		return nil, fmt.Errorf("manifest of cluster %s: %w", c.Cluster, err)
@@ -85,7 +85,7 @@ func DecodeCluster(b []byte) (*Cluster, error) {
 	return c, nil
 }
 
-// seal puts a body into a file.
+// seal serializes body with a header and CRC.
 func seal(kind uint16, body proto.Message) ([]byte, error) {
 	b := make([]byte, headBytes, headBytes+proto.Size(body)+4)
 	b, err := deterministic.MarshalAppend(b, body)
@@ -108,7 +108,7 @@ func finishFile(b []byte, version, kind uint16) []byte {
 	return le.AppendUint32(b, crc32.Checksum(b, castagnoli))
 }
 
-// open verifies a file and reads its body. The CRC comes before the version, so that a flipped bit is damage and not a newer format.
+// open verifies a file and unmarshals its body. The CRC is checked first, so that a bit flip is reported as corruption and not as a newer format.
 func open(b []byte, kind uint16, body proto.Message) error {
 	le := binary.LittleEndian
 	n := len(b)
@@ -118,7 +118,7 @@ func open(b []byte, kind uint16, body proto.Message) error {
 	case le.Uint32(b[n-4:]) != crc32.Checksum(b[:n-4], castagnoli):
 		return corrupt("CRC")
 	case le.Uint16(b[8:]) > formatVersion:
-		return fmt.Errorf("manifest format %d, this build knows %d: %w", le.Uint16(b[8:]), formatVersion, storage.ErrNewerFormat)
+		return fmt.Errorf("manifest format %d, this build supports %d: %w", le.Uint16(b[8:]), formatVersion, storage.ErrNewerFormat)
 	case le.Uint16(b[8:]) != formatVersion || le.Uint16(b[10:]) != kind:
 		return corrupt("version %d, kind %d", le.Uint16(b[8:]), le.Uint16(b[10:]))
 	}
@@ -135,8 +135,7 @@ func unmarshal(b []byte, body proto.Message) error {
 	return nil
 }
 
-// bounded looks through a body before anything of it is given memory: at most maxMessages messages and strings in it, and no field that this build does
-// not know, which would mean something.
+// bounded scans a body without allocating. It rejects more than maxMessages messages and list elements, and unknown fields, which could change the meaning.
 func bounded(d protoreflect.MessageDescriptor, b []byte) error {
 	left := maxMessages
 	return count(d, b, &left, 0)
@@ -146,7 +145,7 @@ func count(d protoreflect.MessageDescriptor, b []byte, left *int, depth int) err
 	for len(b) > 0 {
 		num, typ, n := protowire.ConsumeTag(b)
 		if n < 0 {
-			return corrupt("a tag")
+			return corrupt("invalid tag")
 		}
 		f := d.Fields().ByNumber(num)
 		size := protowire.ConsumeFieldValue(num, typ, b[n:])
@@ -176,7 +175,7 @@ func corrupt(format string, args ...any) error {
 	return fmt.Errorf("manifest: %s: %w", fmt.Sprintf(format, args...), storage.ErrCorrupt)
 }
 
-// table gives values numbers from 1, in the order in which they are met.
+// table assigns 1-based indexes to values in order of first use.
 type table[T comparable] struct {
 	of   map[T]uint32
 	list []T
@@ -260,7 +259,7 @@ func groupsToProto(groups []Group) *intrav1.GroupFrontiers {
 	return p
 }
 
-// decoder notes that something could not be read.
+// decoder converts protobuf messages and records whether any field was invalid.
 type decoder struct{ bad bool }
 
 func (d *decoder) id(b []byte) (out [16]byte) {
@@ -277,7 +276,7 @@ func (d *decoder) slice(prefix, depth uint32) storage.Slice {
 	return s
 }
 
-// at is the value of a number that a table gave.
+// at returns the value with a 1-based index.
 func at[T any](d *decoder, list []T, number uint32) (v T) {
 	if number == 0 || int64(number) > int64(len(list)) {
 		d.bad = true
@@ -318,7 +317,7 @@ func topicFromProto(p *intrav1.TopicManifest) (*Topic, error) {
 		return t, nil
 	}
 	if p.Groups.Version > groupsVersion {
-		return nil, fmt.Errorf("manifest: groups in format %d, this build knows %d: %w", p.Groups.Version, groupsVersion, storage.ErrNewerFormat)
+		return nil, fmt.Errorf("manifest: groups in format %d, this build supports %d: %w", p.Groups.Version, groupsVersion, storage.ErrNewerFormat)
 	}
 	var groups intrav1.GroupFrontiers
 	if err := unmarshal(p.Groups.Body, &groups); err != nil {

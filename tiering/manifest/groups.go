@@ -12,10 +12,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// Groups says where the consumer groups of a topic stand. It lies beside the topic's manifests and has versions of its own, since a group that reads on changes nothing of its
-// topic.
-//
-// A version says nothing older than those below it say: see WriteGroups.
+// Groups is a backup of a topic's consumer group positions. It is versioned separately, because commits do not change the topic's metadata. A higher version never has older state; see WriteGroups.
 type Groups struct {
 	Cluster storage.ClusterID
 	Topic   storage.TopicUID
@@ -23,13 +20,13 @@ type Groups struct {
 	Groups  []GroupPlace // by name
 }
 
-// GroupPlace is where a group stands: all below its frontier was worked off. Its ranges may be newer than the manifest of the topic.
+// GroupPlace is a consumer group's committed position. It may refer to ranges that are newer than the topic's manifest.
 type GroupPlace struct {
 	Group
-	Committed storage.Time // when it was moved last
+	Committed storage.Time // time of the last commit
 }
 
-// Ref is their name in a bucket.
+// Ref identifies this backup in a bucket.
 func (g *Groups) Ref() Ref {
 	return Ref{Cluster: g.Cluster, Topic: g.Topic, Version: g.Version, Groups: true}
 }
@@ -42,7 +39,7 @@ func (g *Groups) Check() error {
 	for i := range g.Groups {
 		p := &g.Groups[i]
 		if !text(p.Name, 1, MaxName) || i > 0 && g.Groups[i-1].Name >= p.Name || p.Frontier.Topic != g.Topic {
-			return invalid("group %.40q has no name, is out of order, or is of another topic", p.Name)
+			return invalid("group %.40q has no name, is out of order, or belongs to another topic", p.Name)
 		}
 		if err := p.Frontier.Check(); err != nil {
 			return invalid("group %.40q: %v", p.Name, err)
@@ -51,7 +48,7 @@ func (g *Groups) Check() error {
 	return nil
 }
 
-// Encode is the file of g. Errors: storage.ErrInvalid (Check), storage.ErrTooLarge.
+// Encode serializes g. Errors: storage.ErrInvalid (Check), storage.ErrTooLarge.
 func (g *Groups) Encode() ([]byte, error) {
 	if err := g.Check(); err != nil {
 		return nil, fmt.Errorf("groups of topic %s: %w", g.Topic, err)
@@ -106,11 +103,9 @@ func decodeChunk(b []byte) (*Groups, error) {
 	return g, nil
 }
 
-// WriteGroups records where the groups of a topic stand, as read tells behind everything that was decided before it was called. last is a version that the caller has written
-// before; 0: none that he knows. It returns the version that is there then, and 0 if there is nothing to tell: no group, and none before.
+// WriteGroups backs up the positions returned by read, which must be linearizable. last is the version that the caller wrote before, or 0. It returns the new version, or 0 if there are no groups and no earlier backup.
 //
-// Of several writers the one that has read the groups last must win, whenever their puts arrive. So a writer first knows the highest version that is there, then has the groups
-// read, and creates the next version, which only one can. Errors: those of read and Write; after storage.ErrConflict another one has written, and the caller begins anew from 0.
+// A delayed writer must not replace newer positions. So it finds the highest version first, then reads the groups, and then creates the next version, which only one writer can do. Errors are those of read and Write. After storage.ErrConflict, retry with last set to 0.
 func WriteGroups(ctx context.Context, b objectstore.Bucket, c storage.ClusterID, topic storage.TopicUID, last uint64, read func() ([]GroupPlace, error)) (version uint64, err error) {
 	ref := Ref{Cluster: c, Topic: topic, Version: last, Groups: true}
 	if last == 0 {
@@ -134,9 +129,7 @@ func ReadGroups(ctx context.Context, b objectstore.Bucket, r Ref) (*Groups, erro
 	return readAs(ctx, b, r, DecodeGroups)
 }
 
-// NewestGroups is what was written last of a topic's groups, as far as a list shows it, or, if that is damaged, the newest before it that can be read, with a note that says so. What
-// comes too early only sends a group back to what it has read already. Errors: objectstore.ErrNotFound (nothing was written), storage.ErrCorrupt, storage.ErrNewerFormat, or
-// objectstore's.
+// NewestGroups reads the latest listed backup of a topic's consumer groups. On corruption it falls back to an older one and returns a warning; older positions only cause redelivery. Errors: objectstore.ErrNotFound (no backup), storage.ErrCorrupt, storage.ErrNewerFormat, or objectstore's.
 func NewestGroups(ctx context.Context, b objectstore.Bucket, c storage.ClusterID, topic storage.TopicUID) (g *Groups, note string, err error) {
 	ref := Ref{Cluster: c, Topic: topic, Groups: true}
 	versions, err := Versions(ctx, b, ref)
@@ -153,7 +146,7 @@ func NewestGroups(ctx context.Context, b objectstore.Bucket, c storage.ClusterID
 			return nil, "", rerr
 		}
 		if note == "" {
-			note, err = "the newest places of its consumer groups are damaged, so they get again what they have read since the ones before", rerr
+			note, err = "its newest consumer group backup is damaged, so records consumed since the previous one are redelivered", rerr
 		}
 	}
 	return nil, "", err

@@ -25,7 +25,7 @@ func sampleGroups(version uint64) *Groups {
 	return &Groups{Cluster: theCluster, Topic: theTopic, Version: version, Groups: []GroupPlace{placeAt("a", 5), placeAt("b", 6)}}
 }
 
-// TestFrozenGroups: what lies in buckets means what it meant, and no damage of it is taken for a place.
+// Released backups must stay readable, and corruption must be detected.
 func TestFrozenGroups(t *testing.T) {
 	file := frozen(t, "groups-v1", sampleGroups(4))
 	got, err := DecodeGroups(file)
@@ -60,7 +60,6 @@ func TestFrozenGroups(t *testing.T) {
 	}
 }
 
-// TestDamagedGroups: those before are taken, and who asks is told.
 func TestDamagedGroups(t *testing.T) {
 	b := memstore.New(memstore.Config{})
 	if _, _, err := NewestGroups(t.Context(), b, theCluster, theTopic); !errors.Is(err, objectstore.ErrNotFound) {
@@ -76,8 +75,7 @@ func TestDamagedGroups(t *testing.T) {
 	}
 }
 
-// TestLateWriterOfGroups: two believe that they lead, and are held up between reading the groups and writing them. What was written last is never behind what somebody has
-// written before.
+// Two coordinators are delayed between reading the groups and writing them.
 func TestLateWriterOfGroups(t *testing.T) {
 	inv.Covers(t, "INV-G8")
 	rapid.Check(t, func(t *rapid.T) {

@@ -1,9 +1,6 @@
-// Package manifest is what a cluster writes into its bucket so that the bucket alone is enough: for each topic snapshots of one applied state, and
-// snapshots of what is cluster-wide. It has words of its own for what metadata and root record, because it stands below them; they convert.
+// Package manifest encodes the metadata snapshots that make a bucket restorable on its own: topic manifests, cluster manifests and consumer group backups. It has its own types because it is layered below the metadata packages.
 //
-// A snapshot is a function of the state at its version, so that one version has one content, whoever writes it. Its name carries the version and is
-// written once; the highest one counts. FORMAT.md in this folder holds the tables. The package owns no goroutine and keeps nothing; its values are
-// plain and belong to whoever made them. What Write was told is durable when it returns nil.
+// A snapshot depends only on the state at its version, so every writer produces the same content. Its key includes the version and is written once; the highest version applies. FORMAT.md specifies the layout. The package has no goroutines or state.
 package manifest
 
 import (
@@ -14,8 +11,7 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// Bounds of a manifest. They are checked when it is written and before its parts are given memory when it is read. They lie above what metadata and
-// root allow, so that those may rise without a new format.
+// Limits of a manifest, checked on write and before allocation on read. They exceed the metadata's limits, so those can grow without a format change.
 const (
 	MaxBytes       = 64 << 20 // the whole file
 	MaxRanges      = 1 << 16  // of a topic, stubs included
@@ -32,16 +28,16 @@ const (
 	MaxSettingText = 4096
 )
 
-// TopicState says whether a topic lives.
+// TopicState is a topic's lifecycle state.
 type TopicState uint8
 
-// The states of a topic. The last manifest of a deleted one says so for ever.
+// Topic states. A deleted topic's final manifest, its tombstone, has TopicDeleting.
 const (
 	TopicActive TopicState = iota + 1
 	TopicDeleting
 )
 
-// Topic is one applied state of a topic.
+// Topic is a snapshot of a topic's metadata.
 type Topic struct {
 	Cluster            storage.ClusterID
 	UID                storage.TopicUID
@@ -57,7 +53,7 @@ type Topic struct {
 	Groups             []Group // by name
 }
 
-// RangeState says what may happen to a range.
+// RangeState is a range's lifecycle state.
 type RangeState uint8
 
 // The states of a range. A stub is a sealed range that has no segment left.
@@ -83,7 +79,7 @@ func (s RangeState) String() string {
 	return "unknown"
 }
 
-// Closed reports whether the range has a recorded seal: its end is final and others have its slice.
+// Closed reports whether the range is sealed or a stub, so that its end is final.
 func (s RangeState) Closed() bool { return s == RangeSealed || s == RangeStub }
 
 // Parent is a range that another one came from, with the slice it owned and the end at which it was sealed.
@@ -99,15 +95,15 @@ type Range struct {
 	Slice       storage.Slice
 	State       RangeState
 	Parents     []Parent       // none for a first range, one after a split or a restore, two after a merge
-	Start       storage.Offset // first offset still there
-	SealedEnd   storage.End    // of the closed segments
+	Start       storage.Offset // first retained offset
+	SealedEnd   storage.End    // end of the sealed segments
 	NextSegment uint32
-	Restored    bool // a restore has ended it: what lay beyond SealedEnd is lost
-	// Segments by seq. Those that lie wholly below Start are deleted and were not forgotten yet; at most the last one is open.
+	Restored    bool // sealed by a restore; data past SealedEnd is lost
+	// Segments is ordered by seq. Those entirely below Start are deleted. Only the last can be open.
 	Segments []Segment
 }
 
-// SegmentState says what may happen to a segment.
+// SegmentState is a segment's lifecycle state.
 type SegmentState uint8
 
 // The states of a segment. An abandoned one ended at its base and has no bytes anywhere.
@@ -117,7 +113,7 @@ const (
 	SegmentAbandoned
 )
 
-// Segment is a segment as recorded.
+// Segment is a segment's metadata.
 type Segment struct {
 	Seq   uint32
 	State SegmentState
@@ -127,18 +123,18 @@ type Segment struct {
 	Bytes    uint64
 	Digest   storage.Digest
 	SealTime storage.Time
-	Loss     *Loss   // what was given up; nil: nothing
-	Attempt  uint32  // newest name that an upload was given; 0: none
+	Loss     *Loss   // nil unless data was declared lost
+	Attempt  uint32  // latest upload attempt, or 0
 	Object   *Object // nil: none is recorded
 }
 
-// Loss is what is lost of a segment: everything from From on. Bytes and Digest are of what remains.
+// Loss records that a segment's data starting at From is lost. Bytes and Digest describe the remaining data.
 type Loss struct {
 	From   storage.Offset
 	Bytes  uint64
 	Digest storage.Digest
 	Time   storage.Time
-	// CountUnknown: how many records lay between From and the segment's end is not known.
+	// CountUnknown is set if the number of lost records is unknown.
 	CountUnknown bool
 }
 
@@ -148,27 +144,27 @@ type Object struct {
 	Bytes   uint64 // footer included
 	Bucket  string // URL
 	Time    storage.Time
-	// Origin is whose name it bears; the zero value is the manifest's own cluster and topic.
+	// Origin determines the key prefix. The zero value means the manifest's own cluster and topic.
 	Origin Origin
 }
 
-// Origin is a cluster and a topic under whose names objects lie that a restored topic reads.
+// Origin is the cluster and topic that uploaded an object of a restored topic.
 type Origin struct {
 	Cluster storage.ClusterID
 	Topic   storage.TopicUID
 }
 
-// IsZero reports whether o is the reader's own.
+// IsZero reports whether o refers to the manifest's own topic.
 func (o Origin) IsZero() bool { return o == Origin{} }
 
-// Group is where a group's reading stands.
+// Group is a consumer group's name, generation and position.
 type Group struct {
 	Name       string
 	Generation uint64
 	Frontier   frontier.Frontier
 }
 
-// Remaining is the end, length and digest of what an object or a copy must hold: the recorded seal, less what was given up.
+// Remaining returns the end, size and digest that a replica or object must have, excluding lost data.
 func (s *Segment) Remaining() (end storage.End, dataBytes uint64, digest storage.Digest) {
 	if s.Loss != nil {
 		return storage.EndBefore(s.Loss.From), s.Loss.Bytes, s.Loss.Digest
@@ -176,13 +172,13 @@ func (s *Segment) Remaining() (end storage.End, dataBytes uint64, digest storage
 	return s.End, s.Bytes, s.Digest
 }
 
-// HasData reports whether a closed segment has bytes that an object would hold.
+// HasData reports whether the segment is sealed and has data remaining.
 func (s *Segment) HasData() bool {
 	end, _, _ := s.Remaining()
 	return s.State == SegmentSealed && end > storage.EndBefore(s.Base)
 }
 
-// ObjectKey is the name in its bucket of the object of segment s of a range of topic t under this attempt and origin.
+// ObjectKey returns the key of segment s of range r for the given attempt and origin.
 func (t *Topic) ObjectKey(r storage.RangeID, s *Segment, attempt uint32, o Origin) string {
 	cluster := t.Cluster
 	if !o.IsZero() {
@@ -201,10 +197,10 @@ func (t *Topic) Range(id storage.RangeID) *Range {
 	return nil
 }
 
-// Cluster is what is cluster-wide, of one state of root. No secrets.
+// Cluster is a snapshot of the cluster-wide metadata. It holds no secrets.
 type Cluster struct {
 	Cluster  storage.ClusterID
-	Version  uint64 // rises with every change of what stands here; from 1
+	Version  uint64 // starts at 1 and increases with each change
 	Level    storage.Level
 	Policies []Policy // by name
 }

@@ -130,7 +130,7 @@ func bytesLines(b []byte) func(func([]byte) bool) {
 	}
 }
 
-// TestFrozen holds today's code to manifests of the first release: they mean what they meant, and are written as they were.
+// Manifests of the first release must decode and encode unchanged.
 func TestFrozen(t *testing.T) {
 	topic := frozen(t, "topic-v1", sampleTopic())
 	got, err := DecodeTopic(topic)
@@ -160,7 +160,6 @@ func TestFrozen(t *testing.T) {
 	}
 }
 
-// TestEveryFlippedBitIsSeen: no manifest is read that was not written.
 func TestEveryFlippedBitIsSeen(t *testing.T) {
 	file := encode(t, sampleTopic())
 	for i := range file {
@@ -235,7 +234,6 @@ func TestManySmallPartsTakeNoMemory(t *testing.T) {
 	}
 }
 
-// TestCheck: what is not one state of a topic is neither written nor read.
 func TestCheck(t *testing.T) {
 	inv.Covers(t, "INV-C6")
 	low, high := storage.Slice{}.Halves()
@@ -317,7 +315,7 @@ func TestUnsetOffAndZeroStayApart(t *testing.T) {
 	}
 }
 
-// TestBytesOfAnEntry: what a segment costs in a manifest is bounded, so that a topic at its bound fits by far.
+// A topic at the segment limit must fit in a manifest with a wide margin.
 func TestBytesOfAnEntry(t *testing.T) {
 	const n = 100_000
 	m := &Topic{Cluster: theCluster, UID: theTopic, Name: "t", MetaVersion: 1, State: TopicActive, InitialRanges: 1}

@@ -6,17 +6,17 @@ import (
 	"io"
 )
 
-// body keeps the promises of Get over whatever stream a store sends. Used by one goroutine at a time, as readers are.
+// body enforces Get's length and checksum guarantees on a response stream. It is not safe for concurrent use.
 type body struct {
 	rc   io.ReadCloser
 	key  string
 	left int64
 	crc  uint32
 	want Checksum // Full: compared at the end
-	err  error    // sticks
+	err  error    // sticky
 }
 
-// NewBody wraps the n bytes that a driver got for range r of an object, so that they keep the promises of Get. It takes rc over.
+// NewBody wraps a driver's n-byte response for range r to enforce Get's guarantees. It takes ownership of rc.
 func NewBody(rc io.ReadCloser, r Range, n int64, info Info) io.ReadCloser {
 	b := &body{rc: rc, key: info.Key, left: n}
 	if r.Offset == 0 && n == info.Size && info.Sum.Kind == Full {
@@ -39,7 +39,7 @@ func (b *body) Read(p []byte) (int, error) {
 	if b.want.Kind == Full {
 		b.crc = crc32.Update(b.crc, castagnoli, p[:n])
 	}
-	if b.left == 0 { // what the stream says after its last byte does not matter; the end is told with the next call
+	if b.left == 0 { // ignore errors after the last byte; the next call reports EOF
 		return n, nil
 	}
 	if err == nil {
@@ -56,7 +56,7 @@ func (b *body) Read(p []byte) (int, error) {
 
 func (b *body) end() error {
 	if b.want.Kind == Full && b.crc != b.want.CRC32C {
-		return failf("get", b.key, ErrCorrupt, "CRC32C %08x, the store keeps %08x", b.crc, b.want.CRC32C)
+		return failf("get", b.key, ErrCorrupt, "CRC32C is %08x, but the store reports %08x", b.crc, b.want.CRC32C)
 	}
 	return io.EOF
 }

@@ -2,9 +2,7 @@ package objectstore
 
 import "strings"
 
-// CheckKey refuses what some store or file system would bend: keys have 1 to MaxKey bytes of letters, digits and "-_.=/"; no
-// element between slashes is empty, longer than MaxElement or begins with a dot. A key must not be a directory of another one
-// ("a" and "a/b"); that is the caller's to keep, and a folder refuses it.
+// CheckKey rejects keys that are not portable across stores and file systems. A key has 1 to MaxKey bytes of letters, digits and "-_.=/". No path element may be empty, longer than MaxElement, or start with a dot. Callers must also avoid using both "a" and "a/b", which a directory bucket rejects.
 func CheckKey(op, key string) error {
 	switch {
 	case key == "":
@@ -28,7 +26,7 @@ func CheckKey(op, key string) error {
 	return nil
 }
 
-// strange finds a character that keys do not have.
+// strange returns the first character of s that is not allowed in a key.
 func strange(s string) (rune, bool) {
 	for _, c := range s {
 		if (c < 'a' || c > 'z') && (c < 'A' || c > 'Z') && (c < '0' || c > '9') && !strings.ContainsRune("-_.=/", c) {
@@ -73,7 +71,7 @@ func CheckComplete(key string, parts []Part) error {
 	return nil
 }
 
-// CheckRange refuses ranges that name no bytes.
+// CheckRange rejects invalid keys and empty or invalid ranges.
 func CheckRange(key string, r Range) error {
 	if err := CheckKey("get", key); err != nil {
 		return err
@@ -84,8 +82,7 @@ func CheckRange(key string, r Range) error {
 	return nil
 }
 
-// Within returns how many bytes r takes of an object of size bytes; ErrRange if they are not all there. An open range may begin
-// at the end of an empty object only, so that Whole suits every object.
+// Within returns the length of r in an object of size bytes, or ErrRange if it does not fit. An open-ended range may be empty only for an empty object, so that Whole is always valid.
 func (r Range) Within(key string, size int64) (int64, error) {
 	n := r.Length
 	if n < 0 {
@@ -97,13 +94,13 @@ func (r Range) Within(key string, size int64) (int64, error) {
 	return n, nil
 }
 
-// CheckList refuses prefixes and limits that no store takes, and returns the limit that is meant.
+// CheckList validates a listing's arguments and returns the effective limit.
 func CheckList(op, prefix, after string, limit int) (int, error) {
 	if len(prefix) > MaxKey || len(after) > MaxKey {
 		return 0, failf(op, "", ErrInvalid, "prefix of %d bytes, after of %d: at most %d are allowed", len(prefix), len(after), MaxKey)
 	}
 	if c, bad := strange(prefix + after); bad {
-		return 0, failf(op, prefix, ErrInvalid, "%q is in no key", c)
+		return 0, failf(op, prefix, ErrInvalid, "%q is not allowed in a key", c)
 	}
 	if limit < 0 || limit > MaxList {
 		return 0, failf(op, prefix, ErrInvalid, "pages of %d: at most %d are allowed", limit, MaxList)
@@ -114,7 +111,7 @@ func CheckList(op, prefix, after string, limit int) (int, error) {
 	return limit, nil
 }
 
-// CheckDelete answers a Delete that the contract does not allow: ok is false, and errs is what to return.
+// CheckDelete validates a Delete. If ok is false, the driver returns errs.
 func CheckDelete(keys []string) (errs []error, ok bool) {
 	errs, ok = make([]error, len(keys)), true
 	for i, key := range keys {
@@ -136,7 +133,7 @@ func CheckDelete(keys []string) (errs []error, ok bool) {
 	return errs, false
 }
 
-// CheckUpload refuses ids that no store gave (ErrNoUpload) and keys that are none. Ids are opaque; some servers make paths of them.
+// CheckUpload rejects invalid keys, and implausible upload IDs with ErrNoUpload. IDs are opaque, but some servers use them as paths.
 func CheckUpload(op, key, id string) error {
 	if err := CheckKey(op, key); err != nil {
 		return err

@@ -15,11 +15,10 @@ import (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// sumBuffer is what a pass over a content takes of memory.
+// sumBuffer is the buffer size for computing checksums.
 const sumBuffer = 1 << 20
 
-// Content is what a put sends: Size bytes of Bytes from offset 0, whose CRC32C the caller knows before. Bytes stays the
-// caller's; it is read again at every attempt, so an attempt takes no memory in proportion to Size.
+// Content is the body of a put: the first Size bytes of Bytes, with their precomputed CRC32C. The caller owns Bytes. Each attempt rereads it, so nothing is buffered.
 type Content struct {
 	Bytes  io.ReaderAt
 	Size   int64
@@ -46,8 +45,7 @@ func (c Content) Reader() *io.SectionReader {
 	return io.NewSectionReader(c.Bytes, 0, c.Size)
 }
 
-// Check reads the bytes once and compares them with Size and CRC32C: ErrCorrupt if they differ. also, if not nil, is given the
-// bytes in order; they are its only during the call.
+// Check reads the content and returns ErrCorrupt if it does not match Size and CRC32C. also, if not nil, receives the bytes in order and must not retain them.
 func (c Content) Check(ctx context.Context, also func(p []byte)) error {
 	var sum uint32
 	err := c.read(ctx, func(p []byte) {
@@ -58,11 +56,11 @@ func (c Content) Check(ctx context.Context, also func(p []byte)) error {
 	})
 	switch {
 	case errors.Is(err, io.ErrUnexpectedEOF):
-		return fmt.Errorf("%w: fewer than the %d bytes that were promised", ErrCorrupt, c.Size)
+		return fmt.Errorf("%w: content is shorter than the declared %d bytes", ErrCorrupt, c.Size)
 	case err != nil:
 		return err
 	case sum != c.CRC32C:
-		return fmt.Errorf("%w: the bytes to put have CRC32C %08x, promised was %08x", ErrCorrupt, sum, c.CRC32C)
+		return fmt.Errorf("%w: content has CRC32C %08x, expected %08x", ErrCorrupt, sum, c.CRC32C)
 	}
 	return nil
 }
@@ -87,7 +85,7 @@ func (c Content) read(ctx context.Context, use func(p []byte)) error {
 	return nil
 }
 
-// SumKind says what a checksum is over.
+// SumKind is the type of a checksum.
 type SumKind uint8
 
 // The kinds of checksums.
@@ -101,7 +99,7 @@ const (
 type Checksum struct {
 	Kind   SumKind
 	CRC32C uint32
-	Parts  int // of a Composite; 0 if the store does not tell
+	Parts  int // part count of a Composite, or 0 if unknown
 }
 
 // FullSum is the checksum of all bytes.
@@ -139,17 +137,17 @@ func ParseChecksum(text string) Checksum {
 	return s
 }
 
-// Want is what an object must be: its size, its CRC32C, and for one of several parts their checksums, as far as known.
+// Want is an object's expected size and checksums.
 type Want struct {
 	Size   int64
 	CRC32C uint32
 	Parts  []Part // nil for an object of one put
 }
 
-// WantContent is what a put of c must leave.
+// WantContent returns the expected result of putting c.
 func WantContent(c Content) Want { return Want{Size: c.Size, CRC32C: c.CRC32C} }
 
-// WantParts is what completing parts must leave. It needs the Full sum of each: ErrInvalid otherwise.
+// WantParts returns the expected result of completing a multipart upload. Every part needs a Full checksum, or it returns ErrInvalid.
 func WantParts(parts []Part) (Want, error) {
 	w := Want{Parts: parts}
 	for _, p := range parts {
@@ -162,7 +160,7 @@ func WantParts(parts []Part) (Want, error) {
 	return w, nil
 }
 
-// verdict is what a description says about an object.
+// verdict is the result of comparing an object's metadata with a Want.
 type verdict uint8
 
 const (
@@ -189,8 +187,7 @@ func (w Want) judge(size int64, sum Checksum) verdict {
 	return silent
 }
 
-// Confirms reports whether a store's description proves that the object is what is wanted. ErrCorrupt if it proves the opposite;
-// false and nil if the bytes must be read back.
+// Confirms reports whether the store's size and checksum prove that the object matches w. It returns ErrCorrupt on a mismatch, and false with no error if the object must be read back.
 func (w Want) Confirms(op, key string, size int64, sum Checksum) (bool, error) {
 	switch w.judge(size, sum) {
 	case same:
@@ -198,10 +195,10 @@ func (w Want) Confirms(op, key string, size int64, sum Checksum) (bool, error) {
 	case silent:
 		return false, nil
 	}
-	return false, failf(op, key, ErrCorrupt, "the store has %d bytes with checksum %q, put were %d with %q", size, sum, w.Size, FullSum(w.CRC32C))
+	return false, failf(op, key, ErrCorrupt, "the store has %d bytes with checksum %q, expected %d with %q", size, sum, w.Size, FullSum(w.CRC32C))
 }
 
-// composite is the checksum that stores keep for an object of parts.
+// composite computes the checksum of a multipart object.
 func composite(parts []Part) Checksum {
 	var sum uint32
 	for _, p := range parts {

@@ -5,10 +5,10 @@ import (
 	"errors"
 )
 
-// errNoWayOn: a page says that there is more, and nothing behind it can be asked for.
-var errNoWayOn = errors.New("the store says that there is more and does not go on")
+// errNoWayOn means that a truncated listing offers no way to get the next page.
+var errNoWayOn = errors.New("the listing is truncated but does not advance")
 
-// Each calls fn for every object whose key begins with prefix, page by page, in the order of keys, until fn fails. What List may hide or still show, Each does.
+// Each calls fn for every object with the prefix, in key order, until fn fails. Like List, it may be stale.
 func Each(ctx context.Context, b Bucket, prefix string, fn func(Info) error) error {
 	return EachAfter(ctx, b, prefix, "", fn)
 }

@@ -9,47 +9,45 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// What can be the matter, compared with errors.Is. A driver's error is exactly one of them, as the Kind of an *Error.
+// Error kinds, for use with errors.Is. A driver returns an *Error whose Kind is exactly one of them.
 var (
-	// ErrNotFound: the store says that there is no object of this key. Never the answer to a failure.
+	// ErrNotFound means that the store confirmed that the key does not exist. It never results from a failure.
 	ErrNotFound = errors.New("no such object")
-	// ErrExists: there was an object before a put with IfAbsent. Nothing was stored.
+	// ErrExists means that a put with IfAbsent found an object. Nothing was stored.
 	ErrExists = errors.New("object exists already")
-	// ErrNoUpload: the store says that there is no upload of this id: it was aborted, or completed.
+	// ErrNoUpload means that the multipart upload does not exist: it was aborted or completed.
 	ErrNoUpload = errors.New("no such upload")
-	// ErrNoBucket: the bucket, or the folder, is not there. It says nothing about objects.
+	// ErrNoBucket means that the bucket or directory does not exist. It implies nothing about objects.
 	ErrNoBucket = errors.New("no such bucket")
-	// ErrThrottled: the store asks to slow down. Nothing was done. Retried.
+	// ErrThrottled means that the store rate-limited the request, which had no effect. Retryable.
 	ErrThrottled = errors.New("throttled")
-	// ErrUnavailable: no answer, or one that says nothing. What was asked may have been done, or be done later. Retried where
-	// doing it twice is doing it once.
+	// ErrUnavailable means that the outcome is unknown: the request may have taken effect, or may do so later. Idempotent requests can be retried.
 	ErrUnavailable = errors.New("store unavailable")
-	// ErrDenied: credentials are wrong, expired or not enough, or the clocks are too far apart. Nothing was done.
+	// ErrDenied means that credentials are invalid, expired or insufficient, or that the clock is skewed. The request had no effect.
 	ErrDenied = errors.New("access denied")
-	// ErrCorrupt: bytes do not have the checksum or size that they must have. Wraps storage.ErrCorrupt.
+	// ErrCorrupt means a checksum or size mismatch. It wraps storage.ErrCorrupt.
 	ErrCorrupt = fmt.Errorf("object: %w", storage.ErrCorrupt)
-	// ErrRange: the object is there and does not have all bytes of the range.
+	// ErrRange means that the requested range extends past the object.
 	ErrRange = errors.New("range is not in the object")
-	// ErrInvalid: the call is wrong and will be so next time: a key, size or setting, or the store does not do this. Wraps
-	// storage.ErrInvalid. Nothing was done.
+	// ErrInvalid means that the request is invalid or unsupported and had no effect. It is not retryable, and wraps storage.ErrInvalid.
 	ErrInvalid = fmt.Errorf("object store: %w", storage.ErrInvalid)
-	// ErrStillThere: Erase was told that an object is gone and sees it. Retried by whoever erases, on another day.
-	ErrStillThere = errors.New("store reports a deletion and keeps the object")
+	// ErrStillThere means that an object still exists after an acknowledged delete. The caller retries later.
+	ErrStillThere = errors.New("object still exists after deletion")
 )
 
-// Codes of stores on which someone acts. All other codes are for people.
+// Store error codes that callers act on. Other codes are only displayed.
 const (
 	CodeClockSkew    = "RequestTimeTooSkewed" // kind ErrDenied
-	CodeExpiredToken = "ExpiredToken"         // kind ErrDenied; the driver asks for fresh credentials, so once more may help
-	CodeArchived     = "InvalidObjectState"   // kind ErrDenied; the object is described, and its bytes are not to be had
+	CodeExpiredToken = "ExpiredToken"         // kind ErrDenied; the driver refreshes its credentials, so one retry may succeed
+	CodeArchived     = "InvalidObjectState"   // kind ErrDenied; HEAD succeeds but GET fails
 )
 
-// Error is what every method of a driver fails with.
+// Error is the error type of all driver methods.
 type Error struct {
 	Op   string // "put", "get", "list", …
-	Key  string // "" for what is about the bucket
+	Key  string // empty for bucket-level operations
 	Kind error  // one of the sentinels
-	// Status, Code and RequestID are the store's own words; zero if there was no answer.
+	// Status, Code and RequestID come from the store's response, if there was one.
 	Status    int
 	Code      string
 	RequestID string
@@ -59,7 +57,7 @@ type Error struct {
 	Err error
 }
 
-// Error is one line: what, on which key, the kind, and what the store said.
+// Error formats the operation, key, kind and store response on one line.
 func (e *Error) Error() string {
 	var b strings.Builder
 	b.WriteString(e.Op)
@@ -97,17 +95,17 @@ func (e *Error) Unwrap() []error {
 	return []error{e.Kind, e.Err}
 }
 
-// Fail makes an *Error without an answer of a store.
+// Fail returns an *Error without response details.
 func Fail(op, key string, kind, cause error) error {
 	return &Error{Op: op, Key: key, Kind: kind, Err: cause}
 }
 
-// failf is Fail with a text.
+// failf is Fail with a formatted cause.
 func failf(op, key string, kind error, format string, args ...any) error {
 	return Fail(op, key, kind, fmt.Errorf(format, args...))
 }
 
-// Unknown reports whether err leaves open what was done: everything but a definite answer.
+// Unknown reports whether a request that failed with err may still have taken effect.
 func Unknown(err error) bool {
 	if err == nil {
 		return false
@@ -120,7 +118,7 @@ func Unknown(err error) bool {
 	return true
 }
 
-// Outcome names the kind of err in one word of a fixed list, "ok" without one.
+// Outcome returns a metric label for the kind of err, or "ok" for nil.
 func Outcome(err error) string {
 	if err == nil {
 		return "ok"

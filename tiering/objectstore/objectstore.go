@@ -1,28 +1,20 @@
-// Package objectstore is the contract between Malachi and a bucket: what a driver promises about objects, when they are durable,
-// and which error says what. It does no I/O of its own.
+// Package objectstore defines Malachi's object storage interface: its durability guarantees and its errors. The drivers do the I/O.
 //
-// Objects are immutable by use: a key is written once, by one attempt, and never again. The store is a stranger: it may answer
-// late, twice, wrongly or not at all, so every promise below is one that a driver can keep over such a store.
+// Objects are treated as immutable: each key is written once, by one attempt. The store is untrusted. It may respond late, twice, incorrectly or not at all, and drivers keep the guarantees below regardless.
 //
-// # What is durable
+// # Durability
 //
-// When Put or Upload.Complete returns nil, the object is whole and durable: the store confirmed a checksum of the bytes (CRC32C; MD5
-// where the driver was told so), or the driver read them back. A Put that fails with ErrCorrupt, ErrDenied, ErrExists, ErrInvalid, ErrNoBucket or ErrThrottled stored
-// nothing. One that fails with ErrUnavailable, or because ctx ended, has an unknown outcome: it may have been stored, or be stored
-// later, never partly. Settle asks the store. Not found after an unknown put does not promise that the object will not appear:
-// only a new key does.
+// When Put or Upload.Complete returns nil, the object is complete and durable: the store confirmed its checksum (CRC32C, or MD5 if configured), or the driver read it back. A Put that fails with ErrCorrupt, ErrDenied, ErrExists, ErrInvalid, ErrNoBucket or ErrThrottled stored nothing. After ErrUnavailable or cancellation the outcome is unknown: the object may exist or appear later, but never partially. Verify checks the store. An object can still appear after ErrNotFound, so only a new key is safe from a delayed put.
 //
 // # Absence
 //
-// ErrNotFound is a definite answer of the store about that key. Whatever else keeps an object from being read is another error;
-// a bucket that is not there is ErrNoBucket. List is a hint: it may miss what exists and show what is gone.
+// ErrNotFound is the store's definite response for that key. Any other failure has a different error, such as ErrNoBucket. List may be stale: it can omit existing objects and include deleted ones.
 //
 // # Deadlines
 //
-// Calls end when ctx does, and so does a body that was opened with ctx. A driver makes one attempt and may wait as long as ctx
-// lets it. Package retry wraps a driver with deadlines, repetition and a limit of concurrency; what bucketurl opens is wrapped.
+// Canceling ctx ends a call and any body it opened. A driver makes one attempt with no deadline of its own. Package retry adds deadlines, retries and a concurrency limit, and package bucketurl applies it.
 //
-// Drivers: s3store, miniostore, dirstore, memstore. All pass the suite in objecttest. Their methods are safe for concurrent use.
+// The drivers are s3store, miniostore, dirstore and memstore. All pass the objecttest suite and are safe for concurrent use.
 package objectstore
 
 import (
@@ -34,7 +26,7 @@ import (
 	"time"
 )
 
-// Limits of the contract. Drivers refuse what exceeds them with ErrInvalid before they take memory or send anything.
+// Drivers reject requests that exceed these limits with ErrInvalid, before allocating or sending anything.
 const (
 	// MaxKey is the longest key or prefix in bytes; MaxElement the longest part of it between slashes.
 	MaxKey     = 900
@@ -52,47 +44,34 @@ const (
 	MaxDelete = 1000
 )
 
-// Bucket is a bucket, or a prefix of one. Closing it, where a maker needs that, is the business of whoever opened it.
+// Bucket is a bucket or a prefix of one. If the implementation needs closing, the code that opened it is responsible.
 type Bucket interface {
-	// Put stores one object of at most MaxPut bytes, see above for what is durable. It reads c.Bytes as often as it likes, also
-	// concurrently, and not after it returned. Without IfAbsent it replaces what is there. ErrCorrupt: c's bytes do not have its
-	// CRC32C or are fewer than its Size, or the store confirmed other ones.
+	// Put stores an object of at most MaxPut bytes, overwriting unless IfAbsent is set. It may read c.Bytes repeatedly and concurrently until it returns. It returns ErrCorrupt if the bytes do not match c's size or CRC32C, or the store confirms different ones.
 	Put(ctx context.Context, key string, c Content, opts PutOptions) (Info, error)
 
-	// Get opens bytes of an object. The body is the caller's to close, and yields exactly as many bytes as r asks for, or an
-	// error: io.EOF is never early. A body that covers the whole object is compared with the store's CRC32C, if it keeps a Full one,
-	// and then ends in ErrCorrupt instead of io.EOF; a part of an object is not verified by anyone, the caller must know the bytes.
-	// A body whose stream dies fails with ErrUnavailable. ErrRange: the object does not have all of the range.
+	// Get opens a range of an object, or returns ErrRange if it does not fit. The caller closes the body. The body yields exactly the requested bytes or an error, never an early io.EOF; a broken stream is ErrUnavailable. A whole-object read ends in ErrCorrupt if it does not match the store's Full checksum. Callers must verify partial reads themselves.
 	Get(ctx context.Context, key string, r Range) (io.ReadCloser, Info, error)
 
-	// Head describes an object without its bytes. An object that Head describes is durable.
+	// Head returns an object's metadata. Success implies that the object is durable.
 	Head(ctx context.Context, key string) (Info, error)
 
-	// List returns up to limit (0 is MaxList) objects whose keys begin with prefix and are greater than after, in the order of their
-	// bytes. Only Key, Size and Modified are filled in. The page may be shorter than limit; More says whether to go on behind its
-	// last key. Stores also give empty pages with more behind them: a driver goes on until there is an object, or no more. Each walks over all.
+	// List returns up to limit (0 means MaxList) objects with the prefix and keys greater than after, in byte order. Only Key, Size and Modified are set. A page may be short; More reports whether to continue after its last key. Drivers skip empty truncated pages. See also Each.
 	List(ctx context.Context, prefix, after string, limit int) (Page, error)
 
-	// Delete removes up to MaxDelete objects. The answer has one element per key, in order: nil if the store says that there is no
-	// such object any more (a key that never was counts), else why not, never ErrNotFound. Stores have been seen to say so and keep
-	// the object: Erase looks.
+	// Delete removes up to MaxDelete objects and returns one result per key. Deleting a missing key succeeds. Some stores acknowledge a delete but keep the object; see DeleteAndVerify.
 	Delete(ctx context.Context, keys []string) []error
 
-	// StartUpload begins an object of several parts. Nothing is visible under key before Complete. If its answer is lost, an upload
-	// may be left that only ListUploads finds.
+	// StartUpload starts a multipart upload. The key is not visible until Complete. A lost response may leave an upload that only ListUploads finds.
 	StartUpload(ctx context.Context, key string, opts PutOptions) (Upload, error)
 
-	// ResumeUpload returns the upload with an id that ListUploads has told, to abort it. It asks nobody: ErrNoUpload comes from the first use.
+	// ResumeUpload returns a handle for an upload from ListUploads, so that it can be aborted. It does no I/O; the first use reports ErrNoUpload.
 	ResumeUpload(key, id string) Upload
 
-	// ListUploads returns up to limit (0 is MaxList) uploads that were begun and neither completed nor aborted, for keys that begin
-	// with prefix and are greater than after, in the order of their keys. Pages go by keys: those of one key stand on one page, and of
-	// a key with more than limit the rest is not told. A hint, like List.
+	// ListUploads is like List for incomplete multipart uploads. All uploads of one key are on the same page; those beyond limit for a single key are omitted.
 	ListUploads(ctx context.Context, prefix, after string, limit int) (UploadPage, error)
 }
 
-// Upload is an object that is being stored in parts. It lasts in the store until it is completed or aborted, through any number
-// of restarts. The handle holds nothing that must be released.
+// Upload is a multipart upload. It persists in the store until it is completed or aborted. The handle needs no cleanup.
 type Upload interface {
 	// Key and ID name it for ResumeUpload.
 	Key() string
@@ -102,13 +81,10 @@ type Upload interface {
 	// c.Bytes are those of Put, and ErrNoUpload. Parts before the last one must have MinPart bytes; stores find out at Complete.
 	PutPart(ctx context.Context, number int, c Content) (Part, error)
 
-	// Parts lists what was put, by number. Part.Sum is None where the store does not tell it. ErrNoUpload: completed or aborted.
+	// Parts lists the uploaded parts by number. Part.Sum is None if the store does not report it. It returns ErrNoUpload after Complete or Abort.
 	Parts(ctx context.Context) ([]Part, error)
 
-	// Complete makes the object of the given parts, which must be as PutPart or Parts returned them, in order of their numbers.
-	// Durability and errors are those of Put, with opts.IfAbsent judged now. ErrNoUpload may mean that an earlier Complete was
-	// carried out: Settle tells. ErrInvalid: a part is not there as described; the upload goes on. ErrUnavailable with Status 409: another request for the key has come between,
-	// and this upload can't be completed any more; a new one can.
+	// Complete creates the object from parts, as returned by PutPart or Parts, in ascending order. Durability and errors are as for Put, and opts.IfAbsent is evaluated now. ErrNoUpload may mean that an earlier Complete succeeded; check with Verify. ErrInvalid means that a part does not match, and the upload stays usable. ErrUnavailable with Status 409 means a conflicting request for the key, and requires a new upload.
 	Complete(ctx context.Context, parts []Part, opts PutOptions) (Info, error)
 
 	// Abort drops the upload and its parts. Nil as well if there is none. A PutPart that runs at the same time may leave a part
@@ -118,12 +94,9 @@ type Upload interface {
 
 // PutOptions says how an object is stored. The zero value replaces what is there and takes the bucket's default storage class.
 type PutOptions struct {
-	// IfAbsent creates and never replaces: ErrExists if there is an object, and of several that try at once exactly one succeeds.
-	// ErrExists is a definite answer that another put was first. Who had to ask twice, because the first answer was lost (package
-	// retry), says ErrUnavailable instead: the object that the second one met may be that of the first.
+	// IfAbsent makes the put conditional: it returns ErrExists if the key exists, and exactly one of several concurrent puts succeeds. ErrExists always means that another put won. After a lost response, package retry returns ErrUnavailable instead, because the object may be the caller's own.
 	IfAbsent bool
-	// StorageClass in the store's own words; "" is the bucket's setting. Drivers without classes ignore it. Upload.Complete keeps
-	// that of StartUpload.
+	// StorageClass is store-specific; "" uses the bucket's default. Drivers without classes ignore it. A multipart upload uses the class given to StartUpload.
 	StorageClass string
 }
 
@@ -142,13 +115,13 @@ type Info struct {
 	Size int64
 	// ETag is opaque and differs between two objects that were put under one key. "" if the store has none.
 	ETag string
-	// Sum is what the store keeps; None if it keeps nothing that it verified itself.
+	// Sum is the checksum that the store verified, or None.
 	Sum Checksum
-	// Modified is by the store's clock; for an object of several parts some stores tell when it was begun. Decide nothing by it.
+	// Modified is approximate: it uses the store's clock, and may be the start of a multipart upload. Safety must not depend on it.
 	Modified time.Time
 }
 
-// Page is an answer of List.
+// Page is a result of List.
 type Page struct {
 	Objects []Info
 	More    bool
@@ -160,7 +133,7 @@ type UploadInfo struct {
 	Started time.Time // by the store's clock; zero if unknown
 }
 
-// UploadPage is an answer of ListUploads.
+// UploadPage is a result of ListUploads.
 type UploadPage struct {
 	Uploads []UploadInfo
 	More    bool
@@ -181,7 +154,7 @@ func (p UploadPage) WholeKeys() UploadPage {
 	return p
 }
 
-// PageOfUploads makes the answer of ListUploads from all uploads that there are, in any order.
+// PageOfUploads builds a ListUploads result from an unordered list of all uploads.
 func PageOfUploads(all []UploadInfo, prefix, after string, limit int) UploadPage {
 	all = slices.DeleteFunc(all, func(u UploadInfo) bool { return !strings.HasPrefix(u.Key, prefix) || u.Key <= after })
 	slices.SortFunc(all, func(a, b UploadInfo) int { return cmp.Or(cmp.Compare(a.Key, b.Key), cmp.Compare(a.ID, b.ID)) })

@@ -64,7 +64,6 @@ func FuzzParseChecksum(f *testing.F) {
 	})
 }
 
-// TestConfirms: what a description proves.
 func TestConfirms(t *testing.T) {
 	a, b := []byte("first part"), []byte("and the second")
 	part := func(n int, data []byte) objectstore.Part {
@@ -131,7 +130,7 @@ func TestWithin(t *testing.T) {
 	}
 }
 
-// TestKeys: a valid key is a valid relative path that stays below its folder, and no check takes what another refuses.
+// All checks must also agree on which keys are valid.
 func TestKeys(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		key := rapid.StringOfN(rapid.RuneFrom([]rune("ab/.-_= \x00ä%\\")), 0, 12, -1).Draw(t, "key")
@@ -152,8 +151,7 @@ func TestKeys(t *testing.T) {
 	})
 }
 
-// TestSender: however a client reads and seeks, it gets the bytes, and never the last ones of a content that is not what was
-// promised.
+// This holds for any sequence of reads and seeks.
 func TestSender(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		data := rapid.SliceOfN(rapid.Byte(), 1, 300).Draw(t, "data")
@@ -222,7 +220,6 @@ type iotestReaderAt struct{ err error }
 
 func (r iotestReaderAt) ReadAt([]byte, int64) (int, error) { return 0, r.err }
 
-// TestBody: a body never ends early, and a whole one never ends well with other bytes.
 func TestBody(t *testing.T) {
 	data := []byte("some bytes of an object")
 	n := int64(len(data))
@@ -260,7 +257,6 @@ func TestBody(t *testing.T) {
 	}
 }
 
-// TestErrors: kind, cause and the store's words are all there.
 func TestErrors(t *testing.T) {
 	cause := errors.New("cause")
 	err := error(&objectstore.Error{Op: "put", Key: "k", Kind: objectstore.ErrThrottled, Status: 503, Code: "SlowDown", RequestID: "R", Attempts: 5, Err: cause})
@@ -339,8 +335,7 @@ type zeros struct{}
 
 func (zeros) ReadAt(p []byte, _ int64) (int, error) { clear(p); return len(p), nil }
 
-// TestSendBeginsAnew: an upload that met another request for its key can't be completed any more: it is begun anew, a few times. Whatever happens, none is left that nobody can
-// go on with.
+// Restarts are limited, and no abandoned upload remains.
 func TestSendBeginsAnew(t *testing.T) {
 	c, err := objectstore.SumContent(t.Context(), zeros{}, 0, objectstore.MaxPut+1)
 	if err != nil {

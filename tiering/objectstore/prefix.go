@@ -28,7 +28,7 @@ func (u *under) info(i Info, err error) (Info, error) {
 	return i, u.plain(err)
 }
 
-// plain is err with the key that the caller used.
+// plain removes the prefix from the key in err.
 func (u *under) plain(err error) error {
 	if e, ok := err.(*Error); ok && strings.HasPrefix(e.Key, u.prefix) {
 		c := *e

@@ -5,33 +5,32 @@ import (
 	"errors"
 )
 
-// Rules is what a store does by itself with objects.
+// Rules summarizes a bucket's lifecycle and versioning configuration.
 type Rules struct {
-	// Expire names the rules that delete objects after a while, Archive those that move them to where they cannot be read at once.
+	// Expire lists the rules that delete objects, and Archive those that move them to an archive storage class.
 	Expire, Archive []string
-	// KeepsDeleted: a deleted object stays as an older version that no rule removes.
+	// KeepsDeleted is set if deleted objects remain as noncurrent versions indefinitely.
 	KeepsDeleted bool
 }
 
-// Prober is what a driver is as well if its store can be tried out beyond the contract. Package doctor asks, nobody else does. Wrappers pass it on.
+// Prober is an optional driver interface for package doctor. Wrappers forward it.
 type Prober interface {
-	// Rules tells what the store does with objects whose keys begin with prefix. ErrInvalid: it does not tell.
+	// Rules returns the rules that apply to the prefix, or ErrInvalid if unsupported.
 	Rules(ctx context.Context, prefix string) (Rules, error)
 
-	// PutDamaged sends bytes under the checksum of others, past the driver's own checks. A store that compares them refuses: ErrCorrupt or
-	// ErrInvalid. Nil: it took them.
+	// PutDamaged sends data with a wrong checksum, bypassing the driver's checks. It returns ErrCorrupt or ErrInvalid if the store rejects it, and nil if the store accepts it.
 	PutDamaged(ctx context.Context, key string) error
 }
 
-// RulesOf asks b for its rules. ErrInvalid: it can't tell.
+// RulesOf returns b's rules, or ErrInvalid if unsupported.
 func RulesOf(ctx context.Context, b Bucket, prefix string) (Rules, error) {
 	if p, ok := b.(Prober); ok {
 		return p.Rules(ctx, prefix)
 	}
-	return Rules{}, Fail("rules", "", ErrInvalid, errors.New("this kind of bucket does not tell"))
+	return Rules{}, Fail("rules", "", ErrInvalid, errors.New("not supported by this kind of bucket"))
 }
 
-// PutDamaged is that of b if it has one, else a put whose bytes do not have the checksum that is promised.
+// PutDamaged calls Prober.PutDamaged if b implements it, and otherwise Put with a wrong checksum.
 func PutDamaged(ctx context.Context, b Bucket, key string) error {
 	if p, ok := b.(Prober); ok {
 		return p.PutDamaged(ctx, key)

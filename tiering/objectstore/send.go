@@ -8,21 +8,16 @@ import (
 	"io"
 )
 
-// SendOptions says how Send works.
+// SendOptions configures Send.
 type SendOptions struct {
 	PutOptions
 	// PartSize of objects above MaxPut; 0 is SendPart. It is raised until MaxParts are enough.
 	PartSize int64
 }
 
-// Send stores an object of any size: one put up to MaxPut, else parts, one after the other. A part is read twice, for its CRC32C
-// and to be sent; memory does not grow with sizes. When it returns nil the object is durable, and the store's description of it
-// (size and checksum), or its bytes read back, agreed with c after it was stored. If the outcome is unknown it asks the store: an
-// object with the very bytes is success, with IfAbsent too.
+// Send stores an object of any size, using a sequential multipart upload above MaxPut. Each part is read twice, to checksum and to send, so nothing is buffered. On success the object is durable and was verified against c. After an unknown outcome, an identical object in the store counts as success, even with IfAbsent.
 //
-// Before an upload of parts is completed, the CRC32C of the bytes that were sent must be c's: ErrCorrupt and an aborted upload
-// otherwise. After any other failure it is aborted, too, as some stores do not list what is left. One that met another request for its key when it was completed is begun
-// anew.
+// A multipart upload is completed only if the bytes sent match c's CRC32C; otherwise it fails with ErrCorrupt. Failed uploads are aborted, because some stores do not list them. An upload that conflicts with another request at completion is restarted.
 func Send(ctx context.Context, b Bucket, key string, c Content, opts SendOptions) (Info, error) {
 	if c.Size <= MaxPut {
 		_, err := b.Put(ctx, key, c, opts.PutOptions)
@@ -42,7 +37,7 @@ func Send(ctx context.Context, b Bucket, key string, c Content, opts SendOptions
 	}
 }
 
-// maxConflicts is how often an upload begins anew because another request for its key came between.
+// maxConflicts limits the restarts of a multipart upload after conflicts.
 const maxConflicts = 3
 
 func conflict(err error) bool {
@@ -62,7 +57,7 @@ func sendUpload(ctx context.Context, b Bucket, key string, c Content, opts SendO
 	}
 	want, err := WantParts(parts)
 	if err == nil && (want.CRC32C != c.CRC32C || want.Size != c.Size) {
-		err = failf("complete", key, ErrCorrupt, "the parts sent have CRC32C %08x, promised was %08x", want.CRC32C, c.CRC32C)
+		err = failf("complete", key, ErrCorrupt, "the uploaded parts have CRC32C %08x, expected %08x", want.CRC32C, c.CRC32C)
 		return Info{}, nil, errors.Join(err, up.Abort(ctx))
 	}
 	if err != nil {
@@ -73,29 +68,28 @@ func sendUpload(ctx context.Context, b Bucket, key string, c Content, opts SendO
 	return info, up, err
 }
 
-// settleUnknown looks at what a put left, unless that is known to be nothing.
+// settleUnknown verifies the object after a put that succeeded or had an unknown outcome.
 func settleUnknown(ctx context.Context, b Bucket, key string, want Want, put error) (Info, error) {
 	if put != nil && (!Unknown(put) || ctx.Err() != nil) {
 		return Info{}, put
 	}
 	info, err := settleStored(ctx, b, key, want)
 	if put != nil && err != nil {
-		return Info{}, put // as unknown as it was
+		return Info{}, put // the outcome is still unknown
 	}
 	return info, err
 }
 
-// settleStored is Settle for what the store said it has stored: not found is not yet visible then, and no answer to a put.
+// settleStored is Verify after a put. It maps ErrNotFound to ErrUnavailable, because the object may not be visible yet.
 func settleStored(ctx context.Context, b Bucket, key string, want Want) (Info, error) {
 	info, err := Settle(ctx, b, key, want)
 	if errors.Is(err, ErrNotFound) {
-		err = failf("put", key, ErrUnavailable, "the store took the object and does not show it (yet): %s", err)
+		err = failf("put", key, ErrUnavailable, "the store accepted the object, but it is not visible yet: %s", err)
 	}
 	return info, err
 }
 
-// Confirm is for drivers: whether a store has what it said it stored, by the answer to the put (info), else by its description, else
-// by reading it.
+// Confirm lets a driver verify a put, using the response (info) if conclusive, then HEAD, then a full read.
 func Confirm(ctx context.Context, b Bucket, op string, want Want, info Info) (Info, error) {
 	ok, err := want.Confirms(op, info.Key, info.Size, info.Sum)
 	if err != nil || ok {
@@ -115,7 +109,7 @@ func sendParts(ctx context.Context, up Upload, c Content, size int64) ([]Part, e
 		number := len(parts) + 1
 		part, err := SumContent(ctx, c.Bytes, off, min(size, c.Size-off))
 		if errors.Is(err, io.ErrUnexpectedEOF) {
-			return nil, failf("put part", up.Key(), ErrCorrupt, "fewer than the %d bytes that were promised", c.Size)
+			return nil, failf("put part", up.Key(), ErrCorrupt, "content is shorter than the declared %d bytes", c.Size)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("read part %d of %q: %w", number, up.Key(), err)
@@ -124,16 +118,14 @@ func sendParts(ctx context.Context, up Upload, c Content, size int64) ([]Part, e
 		if err != nil {
 			return nil, err
 		}
-		// A store without checksums does not tell it: then this is what the whole object is compared with when it is read back.
+		// A store without checksums reports none. The read-back of the whole object needs it.
 		p.Sum = FullSum(part.CRC32C)
 		parts = append(parts, p)
 	}
 	return parts, nil
 }
 
-// Settle asks what is stored under key: nil if it is what is wanted, by the store's description or, if that has no checksum to
-// compare, by reading it. ErrNotFound and ErrCorrupt (another object, or a damaged one) are definite; after any other error it is
-// as unknown as before.
+// Settle returns nil if the object at key matches want, using HEAD or, without a checksum, a full read. ErrNotFound and ErrCorrupt are definite; other errors are inconclusive.
 func Settle(ctx context.Context, b Bucket, key string, want Want) (Info, error) {
 	info, err := b.Head(ctx, key)
 	if err != nil {
@@ -154,22 +146,21 @@ func ReadBack(ctx context.Context, b Bucket, key string, want Want) (err error) 
 	}
 	defer func() { err = errors.Join(err, rc.Close()) }()
 	if info.Size != want.Size {
-		return failf("read back", key, ErrCorrupt, "%d bytes, put were %d", info.Size, want.Size)
+		return failf("read back", key, ErrCorrupt, "%d bytes, expected %d", info.Size, want.Size)
 	}
 	sum := crc32.New(castagnoli)
 	if _, err := io.CopyBuffer(onlyWriter{sum}, rc, make([]byte, min(sumBuffer, want.Size+1))); err != nil {
 		return err
 	}
 	if sum.Sum32() != want.CRC32C {
-		return failf("read back", key, ErrCorrupt, "CRC32C %08x, put was %08x", sum.Sum32(), want.CRC32C)
+		return failf("read back", key, ErrCorrupt, "CRC32C %08x, expected %08x", sum.Sum32(), want.CRC32C)
 	}
 	return nil
 }
 
 type onlyWriter struct{ io.Writer }
 
-// Erase deletes and then looks: an element of the answer is nil only if the store, asked for the object, says that there is none.
-// ErrStillThere if it is. One Head per key on top of the deletion.
+// Erase deletes keys and confirms each deletion with a HEAD request. The result for a key that still exists is ErrStillThere.
 func Erase(ctx context.Context, b Bucket, keys []string) []error {
 	errs := b.Delete(ctx, keys)
 	for i, key := range keys {

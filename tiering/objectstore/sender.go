@@ -7,9 +7,7 @@ import (
 	"io"
 )
 
-// Sender reads a content for a request and compares on the way: the read that would give out its last bytes fails instead if all
-// of them together do not have the promised CRC32C, so a store never gets a whole body of other bytes. After a request that
-// failed, Err tells whether the content was to blame. Used by one goroutine at a time; clients may seek and read again.
+// Sender is a request body that verifies its content's CRC32C while streaming. On a mismatch it fails instead of returning the last bytes, so the store never receives a complete corrupt body. It supports seeking and is not safe for concurrent use.
 type Sender struct {
 	c    Content
 	pos  int64
@@ -21,7 +19,7 @@ type Sender struct {
 // NewSender begins at the content's first byte.
 func NewSender(c Content) *Sender { return &Sender{c: c} }
 
-// Err is why the content could not be read or is not what was promised (ErrCorrupt); nil if nothing was wrong with it so far.
+// Err returns the content's read error or ErrCorrupt, if either occurred.
 func (s *Sender) Err() error { return s.err }
 
 // Read implements io.Reader.
@@ -39,7 +37,7 @@ func (s *Sender) Read(p []byte) (int, error) {
 	n, err := s.c.Bytes.ReadAt(p, s.pos)
 	if err != nil && !(errors.Is(err, io.EOF) && n == len(p)) {
 		if errors.Is(err, io.EOF) {
-			err = fmt.Errorf("%w: %d bytes, promised were %d", ErrCorrupt, s.pos+int64(n), s.c.Size)
+			err = fmt.Errorf("%w: content has %d bytes, expected %d", ErrCorrupt, s.pos+int64(n), s.c.Size)
 		}
 		s.err = err
 		return 0, err
@@ -48,7 +46,7 @@ func (s *Sender) Read(p []byte) (int, error) {
 		s.sum = crc32.Update(s.sum, castagnoli, p[s.seen-s.pos:n])
 		s.seen = s.pos + int64(n)
 		if s.seen == s.c.Size && s.sum != s.c.CRC32C {
-			s.err = fmt.Errorf("%w: the bytes to put have CRC32C %08x, promised was %08x", ErrCorrupt, s.sum, s.c.CRC32C)
+			s.err = fmt.Errorf("%w: content has CRC32C %08x, expected %08x", ErrCorrupt, s.sum, s.c.CRC32C)
 			return 0, s.err
 		}
 	}
@@ -68,13 +66,13 @@ func (s *Sender) Seek(off int64, whence int) (int64, error) {
 		return 0, fmt.Errorf("%w: seek to %d", ErrInvalid, off)
 	}
 	s.pos = off
-	if off == 0 { // sent again from the start: compared again, what was read may have changed
+	if off == 0 { // a resend must be verified again
 		s.sum, s.seen = 0, 0
 	}
 	return off, nil
 }
 
-// Blame makes the error of a request that failed: of the content, if that is to blame, else err.
+// Blame returns the content's error if it caused a failed request, and err otherwise.
 func (s *Sender) Blame(op, key string, err error) error {
 	switch {
 	case err == nil || s.err == nil:
@@ -82,5 +80,5 @@ func (s *Sender) Blame(op, key string, err error) error {
 	case errors.Is(s.err, ErrCorrupt):
 		return Fail(op, key, ErrCorrupt, s.err)
 	}
-	return Fail(op, key, ErrInvalid, fmt.Errorf("read what is to be put: %w", s.err))
+	return Fail(op, key, ErrInvalid, fmt.Errorf("read content: %w", s.err))
 }

@@ -1,10 +1,8 @@
-// Package audit finds out whether the objects on record are in their buckets, whole and readable, and has bad ones made anew.
+// Package audit checks that uploaded objects exist and are intact, and repairs those that are not.
 //
-// Every object is asked for once a day. Where a store keeps no checksums, it is read whole now and then. Before a broker gives up a copy it looks for the object itself: see Stored.
-// An object that is missing or damaged is taken off the record, so that it is uploaded anew, by a broker whose own copy verifies. If nobody has such a copy, the object stays on
-// record, because it may be all that is left. A footer that has rotted is made anew from the records of the object.
+// Each object is scrubbed daily, and periodically read in full if the store has no checksums. A broker also verifies an object before it evicts its replica (VerifyObject). A broker with a valid replica removes a bad object from the metadata, which triggers a new upload. Without such a replica the object is kept, because it may be the only data left. A corrupt footer is rebuilt from the object's own batches.
 //
-// Run owns the goroutines. No mutex is held over I/O. What was found is forgotten in a crash, and found again.
+// Run owns the goroutines. No mutex is held during I/O. Findings are kept in memory and rediscovered after a restart.
 package audit
 
 import (
@@ -21,10 +19,10 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ControlPlane takes bad objects off the record.
+// ControlPlane removes bad objects from the metadata.
 type ControlPlane interface {
 	Tier(context.Context, metadata.TierCommand) (*metadata.Segment, error)
-	// ReadState is what is cluster-wide as of everything that was decided before the call.
+	// ReadState is a linearizable read of the cluster state.
 	ReadState(context.Context) (*root.State, error)
 }
 
@@ -34,14 +32,14 @@ type Deps struct {
 	Buckets      *buckets.Buckets
 	Upload       *upload.Service
 	ControlPlane ControlPlane
-	// Check reads the own copy of a sealed segment whole and compares it with the record.
+	// Check verifies the local replica of a sealed segment against the metadata.
 	Check func(*metadata.Segment) error
 	// SeeObject asks another broker: see Service.SeeObject.
 	SeeObject func(ctx context.Context, b storage.BrokerID, id storage.SegmentID, attempt uint32, replace bool) (bool, error)
 	Logger    *slog.Logger
 }
 
-// Service looks after the objects that are this broker's to look after.
+// Service audits the objects assigned to this broker.
 type Service struct {
 	every   time.Duration
 	deps    Deps
@@ -53,7 +51,7 @@ type Service struct {
 	proofs  proofs
 }
 
-// New returns the service. It does no I/O. every is how often every object is asked for.
+// New returns a service that scrubs at the given interval. It does no I/O.
 func New(every time.Duration, deps Deps) *Service {
 	return &Service{
 		every: every, deps: deps, log: deps.Logger, topics: deps.Topics, buckets: deps.Buckets, rotten: make(chan storage.SegmentID, renewMost),
@@ -62,7 +60,7 @@ func New(every time.Duration, deps Deps) *Service {
 	}
 }
 
-// Run looks after objects until ctx ends.
+// Run audits objects until ctx is done.
 func (s *Service) Run(ctx context.Context) {
 	var loops sync.WaitGroup
 	loops.Go(func() { s.scrubLoop(ctx) })

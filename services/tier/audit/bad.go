@@ -11,10 +11,10 @@ import (
 	"github.com/malachilog/malachi/tiering/coldread"
 )
 
-// renewMost bounds the objects that wait to be made anew. Of more the next scrub tells.
+// renewMost bounds the rewrite queue. The next scrub finds any overflow.
 const renewMost = 256
 
-// Rotted is told of an object of which all records are there and the footer is not. It does not block.
+// Rotted queues an object whose batches are intact but whose header or footer is corrupt. It does not block.
 func (s *Service) Rotted(o coldread.Object) {
 	select {
 	case s.rotten <- o.ID:
@@ -22,8 +22,7 @@ func (s *Service) Rotted(o coldread.Object) {
 	}
 }
 
-// renewLoop makes objects anew whose footers have rotted: from their own batches, under another name, and the old one stays until that is recorded. It needs no
-// local copy, and readers notice nothing. One that was not made anew is found again by a scrub.
+// renewLoop rewrites queued objects from their own batches under a new key. It needs no local replica, and the old object serves reads until the new one is recorded. The next scrub retries failures.
 func (s *Service) renewLoop(ctx context.Context) {
 	for {
 		select {
@@ -31,7 +30,7 @@ func (s *Service) renewLoop(ctx context.Context) {
 			return
 		case id := <-s.rotten:
 			if err := s.renew(ctx, id); err != nil && ctx.Err() == nil && !errors.Is(err, storage.ErrConflict) {
-				s.log.WarnContext(ctx, "an object whose footer has rotted was not made anew; its records are there and can be read", "segment", id.String(), "error", err)
+				s.log.WarnContext(ctx, "failed to rewrite an object with a corrupt footer; its records are still readable", "segment", id.String(), "error", err)
 			}
 		}
 	}
@@ -44,7 +43,7 @@ func (s *Service) renew(ctx context.Context, id storage.SegmentID) error {
 	}
 	seg := t.Segment(id)
 	if seg == nil || seg.Object == nil || seg.Object.Origin != nil || seg.Outdated() || seg.DeleteTime() != 0 {
-		return nil // another's, or replaced in any case
+		return nil // not ours, or about to be replaced or deleted
 	}
 	ctx, cancel := context.WithTimeout(ctx, upload.Most)
 	defer cancel()
@@ -55,11 +54,11 @@ func (s *Service) renew(ctx context.Context, id storage.SegmentID) error {
 	if err := s.deps.Upload.Copy(ctx, b, t, seg, s.topics.Policy(t)); err != nil {
 		return err
 	}
-	s.log.InfoContext(ctx, "an object whose footer had rotted was made anew from its records", "segment", id.String(), "was", s.buckets.Key(seg))
+	s.log.InfoContext(ctx, "rewrote an object with a corrupt footer", "segment", id.String(), "was", s.buckets.Key(seg))
 	return nil
 }
 
-// Suspect acts on an object that is damaged.
+// Suspect requests a re-upload if err shows that the segment's object is corrupt.
 func (s *Service) Suspect(ctx context.Context, seg *metadata.Segment, err error) {
 	var damage *coldread.Damage
 	if errors.As(err, &damage) {
@@ -69,8 +68,7 @@ func (s *Service) Suspect(ctx context.Context, seg *metadata.Segment, err error)
 	}
 }
 
-// giveUpObject takes the object of a segment off the record, so that the segment is uploaded again under another name. Only who holds a copy that verifies
-// may say so: else the bad object would be all that is left.
+// giveUpObject removes a segment's object from the metadata, so that it is uploaded under a new key. It does so only if the local replica is valid; otherwise the bad object may be the only data left.
 func (s *Service) giveUpObject(ctx context.Context, seg *metadata.Segment) {
 	t, ok := s.topics.CachedTopicByUID(seg.ID.Range.Topic)
 	if !ok || !slices.Contains(seg.Replicas, s.topics.Self) || s.deps.Check(seg) != nil {
@@ -78,6 +76,6 @@ func (s *Service) giveUpObject(ctx context.Context, seg *metadata.Segment) {
 	}
 	_, err := s.deps.ControlPlane.Tier(ctx, &metadata.ForgetObject{TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Attempt: seg.Object.Attempt})
 	if err != nil && !errors.Is(err, storage.ErrConflict) {
-		s.log.WarnContext(ctx, "a bad object is still on record", "segment", seg.ID.String(), "error", err)
+		s.log.WarnContext(ctx, "failed to remove a bad object from the metadata", "segment", seg.ID.String(), "error", err)
 	}
 }

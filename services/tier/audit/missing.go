@@ -16,20 +16,20 @@ import (
 )
 
 const (
-	// missAgain is between two tries to replace the same missing object.
+	// missAgain is the minimum time between repair attempts for one object.
 	missAgain = time.Minute
-	// missMost bounds the missing objects that wait to be replaced. Of more the next look tells.
+	// missMost bounds the repair queue. The next check finds any overflow.
 	missMost = 256
 )
 
-// misses are segments whose objects somebody has looked for in vain.
+// misses holds segments whose objects were reported missing.
 type misses struct {
 	ids   chan storage.SegmentID
 	mu    sync.Mutex
 	tried map[storage.SegmentID]time.Time
 }
 
-// Missed has the object of a segment looked for again, and uploaded anew if it is not there. It does not block.
+// Missed schedules a recheck of a segment's object, and a re-upload if it is missing. It does not block.
 func (s *Service) Missed(id storage.SegmentID) {
 	m, now := &s.misses, time.Now()
 	m.mu.Lock()
@@ -49,7 +49,7 @@ func (s *Service) Missed(id storage.SegmentID) {
 	}
 }
 
-// missLoop has missing objects replaced.
+// missLoop processes the queue of missing objects.
 func (s *Service) missLoop(ctx context.Context) {
 	for {
 		select {
@@ -57,13 +57,13 @@ func (s *Service) missLoop(ctx context.Context) {
 			return
 		case id := <-s.misses.ids:
 			if err := s.replace(ctx, id); err != nil && ctx.Err() == nil {
-				s.log.WarnContext(ctx, "an object is missing and not uploaded anew yet", "segment", id.String(), "error", err)
+				s.log.WarnContext(ctx, "failed to repair a missing object", "segment", id.String(), "error", err)
 			}
 		}
 	}
 }
 
-// sees reports whether this broker sees the object of a segment, with its length. An error says nothing of it.
+// sees reports whether the segment's object exists with the recorded size. On error the result is unknown.
 func (s *Service) sees(ctx context.Context, seg *metadata.Segment) (bool, error) {
 	b, err := s.buckets.Of(ctx, seg)
 	if err != nil {
@@ -76,12 +76,11 @@ func (s *Service) sees(ctx context.Context, seg *metadata.Segment) (bool, error)
 	return err == nil && info.Size == int64(seg.Object.Bytes), buckets.Error(err)
 }
 
-// SeeObject reports whether this broker sees an object of a segment in its bucket. If it does not and replace is set, whoever looks after it is to have it uploaded anew.
-// Errors: storage.ErrConflict (the record here names another object, or none), storage.ErrUnavailable.
+// SeeObject reports whether this broker can see a segment's object. If not, and replace is set, it schedules a repair. Errors: storage.ErrConflict (this broker's metadata has a different object or none), storage.ErrUnavailable.
 func (s *Service) SeeObject(ctx context.Context, id storage.SegmentID, attempt uint32, replace bool) (bool, error) {
 	seg := s.stored(id)
 	if seg == nil || seg.Object.Attempt != attempt {
-		return false, fmt.Errorf("object %d of segment %s is not what is on record here: %w", attempt, id, storage.ErrConflict)
+		return false, fmt.Errorf("object %d of segment %s does not match this broker's metadata: %w", attempt, id, storage.ErrConflict)
 	}
 	seen, err := s.sees(ctx, seg)
 	if err == nil && !seen && replace {
@@ -90,7 +89,7 @@ func (s *Service) SeeObject(ctx context.Context, id storage.SegmentID, attempt u
 	return seen, err
 }
 
-// stored is a segment that has an object and lives, or nil.
+// stored returns the segment if it has an object and is not deleted, or nil.
 func (s *Service) stored(id storage.SegmentID) *metadata.Segment {
 	t := s.topics.Active(id.Range.Topic)
 	if t == nil {
@@ -102,10 +101,10 @@ func (s *Service) stored(id storage.SegmentID) *metadata.Segment {
 	return nil
 }
 
-// replace has the object of a segment uploaded anew if it is definitely missing: by the broker that looks after it, from its copy.
+// replace confirms that an object is missing and has the responsible broker re-upload it.
 func (s *Service) replace(ctx context.Context, id storage.SegmentID) error {
 	seg := s.stored(id)
-	if seg == nil || s.topics.Paused() { // who pauses may be about to move the bucket
+	if seg == nil || s.topics.Paused() { // the operator may be about to move the bucket
 		return nil
 	}
 	seen, err := s.sees(ctx, seg)
@@ -124,18 +123,17 @@ func (s *Service) replace(ctx context.Context, id storage.SegmentID) error {
 	}
 	level := slog.LevelError
 	if len(seg.Replicas) > 0 {
-		level = slog.LevelWarn // it goes up again
+		level = slog.LevelWarn // it will be re-uploaded
 	}
-	s.log.Log(ctx, level, "an object is missing in its bucket", "segment", id.String(), "bucket", s.topics.Place(seg.Object.Bucket).URL, "object", s.buckets.Key(seg), "copies", len(seg.Replicas))
+	s.log.Log(ctx, level, "an object is missing from its bucket", "segment", id.String(), "bucket", s.topics.Place(seg.Object.Bucket).URL, "object", s.buckets.Key(seg), "copies", len(seg.Replicas))
 	if b, err := s.buckets.Of(ctx, seg); err == nil {
-		b.Explained.Forget() // what else is gone there, nobody knows
+		b.Explained.Forget() // manifests may be missing too
 	}
 	s.giveUpObject(ctx, seg)
 	return nil
 }
 
-// Unseen is nil if no other broker sees an object that this one does not see. Else this one has another bucket under the same URL, such as a folder of its own, and must not
-// overrule them. Errors: storage.ErrConflict, storage.ErrUnavailable (one that is there does not answer).
+// Unseen returns nil if no other live broker sees the object. If one does, the URL resolves differently on this broker, for example to an unshared directory. Errors: storage.ErrConflict, storage.ErrUnavailable (a live broker did not respond).
 func (s *Service) Unseen(ctx context.Context, seg *metadata.Segment) error {
 	for _, b := range s.topics.CachedState().Brokers {
 		if b.ID == s.topics.Self || s.topics.Gone(b.ID) {
@@ -146,15 +144,14 @@ func (s *Service) Unseen(ctx context.Context, seg *metadata.Segment) error {
 			return fmt.Errorf("ask broker %s for object %s: %w", b.ID, s.buckets.Key(seg), err)
 		}
 		if seen {
-			return fmt.Errorf("broker %s sees object %s in %s, and broker %s does not: is that the same bucket for both: %w",
+			return fmt.Errorf("broker %s sees object %s in %s, but broker %s does not: check that both use the same bucket: %w",
 				b.ID, s.buckets.Key(seg), seg.Object.Bucket, s.topics.Self, storage.ErrConflict)
 		}
 	}
 	return nil
 }
 
-// Absent looks for the objects of a topic below the ends, and returns the segments whose objects are not there. Once many could be replaced it looks no further. A list is
-// cheap and shows nearly all; what it lacks is asked for by name.
+// Absent returns the topic's segments below until whose objects are missing, stopping once the repair queue would be full. It lists the bucket, which is cheap, and confirms each miss with a HEAD request.
 func (s *Service) Absent(ctx context.Context, t *metadata.Topic, until map[storage.RangeID]storage.End) (out []*metadata.Segment, err error) {
 	type folder struct {
 		b      *buckets.Bucket

@@ -19,13 +19,13 @@ import (
 )
 
 const (
-	// proofLasts is how long is believed what reading a whole object has shown: several ask, and one that failed is asked for again and again.
+	// proofLasts is how long the result of a full read is cached, because callers repeat the check.
 	proofLasts = 10 * time.Minute
-	// rottenMost bounds the damaged objects that are remembered.
+	// rottenMost bounds each map of bad objects.
 	rottenMost = 10_000
 )
 
-// proofs are what reading whole objects has shown.
+// proofs holds the results of object checks.
 type proofs struct {
 	mu     sync.Mutex
 	recent map[string]proof             // by the bucket's URL and the object's name
@@ -70,7 +70,7 @@ func (p *proofs) miss(seg *metadata.Segment, missing bool) {
 	}
 }
 
-// Bad are the attempts whose objects were found damaged or missing.
+// Bad returns, by segment, the upload attempts whose objects were found corrupt or missing.
 func (s *Service) Bad() map[storage.SegmentID]uint32 {
 	p := &s.proofs
 	p.mu.Lock()
@@ -80,8 +80,7 @@ func (s *Service) Bad() map[storage.SegmentID]uint32 {
 	return out
 }
 
-// Spares is nil if a segment can do without a local copy: its object is Stored, and tiering is not paused. Who pauses may be about to move the bucket, and falls back on local copies
-// for what is missing in the new place. The record is read behind the look at the object, which may take long. Errors: those of Stored, storage.ErrConflict (tiering is paused).
+// Spares returns nil if the local replica may be evicted: VerifyObject succeeds and tiering is not paused. A bucket move relies on local replicas for missing objects, so the pause flag is reread after the possibly slow verification. Errors: those of VerifyObject, storage.ErrConflict (paused).
 func (s *Service) Spares(ctx context.Context, seg *metadata.Segment) error {
 	if s.topics.Paused() {
 		return errPaused
@@ -98,20 +97,18 @@ func (s *Service) Spares(ctx context.Context, seg *metadata.Segment) error {
 
 var errPaused = fmt.Errorf("local copies stay while tiering is paused: %w", storage.ErrConflict)
 
-// Stored is nil if this broker sees the object of a segment in its bucket as it is recorded and can read it, so that copies may go: its footer, where the store keeps a
-// checksum of its own, and else all of it, every byte verified. An object that is damaged is made anew, if this broker has a copy that is not. Errors:
-// storage.ErrCorrupt (there is none, or another), storage.ErrConflict (it is being made anew), storage.ErrUnavailable.
+// Stored returns nil if this broker can read the segment's object and it matches the metadata. It reads the footer if the store has checksums, and the whole object otherwise. A corrupt object is re-uploaded if the local replica is valid. Errors: storage.ErrCorrupt (missing or different), storage.ErrConflict (being rewritten), storage.ErrUnavailable.
 func (s *Service) Stored(ctx context.Context, seg *metadata.Segment) error {
 	b, err := s.buckets.Of(ctx, seg)
 	if err != nil {
 		return err
 	}
 	if b.Looks.IsOpen(time.Now()) {
-		return fmt.Errorf("bucket %s has not answered a moment ago: %w", b.URL, storage.ErrUnavailable)
+		return fmt.Errorf("bucket %s was recently unreachable: %w", b.URL, storage.ErrUnavailable)
 	}
 	info, err := b.Head(ctx, s.buckets.Key(seg))
 	if silent(err) && ctx.Err() == nil {
-		b.Looks.Trip(time.Now(), err) // else copies behind objects of other buckets would wait for each that lies here
+		b.Looks.Trip(time.Now(), err) // back off, so that timeouts here do not delay evictions for other buckets
 	} else {
 		b.Looks.Reset()
 	}
@@ -126,7 +123,7 @@ func (s *Service) Stored(ctx context.Context, seg *metadata.Segment) error {
 	}
 	if seg.Object.Origin == nil {
 		if err := b.May(); err != nil {
-			return err // another copy of this cluster may delete it
+			return err // a clone of this cluster could delete the object
 		}
 	}
 	if info.Sum.Kind == objectstore.None {
@@ -135,13 +132,13 @@ func (s *Service) Stored(ctx context.Context, seg *metadata.Segment) error {
 	return s.readable(ctx, b, seg)
 }
 
-// silent reports whether a store has given no answer at all.
+// silent reports whether the store did not respond at all.
 func silent(err error) bool {
 	e, ok := errors.AsType[*objectstore.Error](err)
 	return ok && e.Status == 0 && errors.Is(err, objectstore.ErrUnavailable)
 }
 
-// readable is nil if the store gives a part of an object. That it describes one does not say so: an archived object has all its properties, and no bytes.
+// readable reads the object's footer. HEAD is not enough, because it also succeeds for archived objects.
 func (s *Service) readable(ctx context.Context, b *buckets.Bucket, seg *metadata.Segment) error {
 	err := b.Cold.Check(ctx, s.buckets.Object(seg))
 	if err == nil {
@@ -158,7 +155,7 @@ func (s *Service) readable(ctx context.Context, b *buckets.Bucket, seg *metadata
 	return err
 }
 
-// proved reads an object whole, unless that was done a moment ago.
+// proved runs verifyFully unless a recent result is cached.
 func (s *Service) proved(ctx context.Context, b *buckets.Bucket, seg *metadata.Segment) error {
 	key := b.URL + " " + s.buckets.Key(seg)
 	if known, err := s.proofs.get(key, time.Now()); known {
@@ -166,7 +163,7 @@ func (s *Service) proved(ctx context.Context, b *buckets.Bucket, seg *metadata.S
 	}
 	err := s.readWhole(ctx, b, seg)
 	var damage *coldread.Damage
-	if errors.As(err, &damage) { // or on its way
+	if errors.As(err, &damage) { // retry once: it may have been corrupted in transit
 		err = s.readWhole(ctx, b, seg)
 	}
 	if ctx.Err() != nil || errors.Is(err, storage.ErrUnavailable) {
@@ -178,9 +175,7 @@ func (s *Service) proved(ctx context.Context, b *buckets.Bucket, seg *metadata.S
 	return err
 }
 
-// readWhole verifies every byte of an object: batches and their chain against the record, the footer against the batches. It reads no faster than uploads do, and holds
-// one piece at a time. What the batches and the record give again, header and footer, is made anew if it has rotted. Errors: *coldread.Damage, storage.ErrConflict (it is
-// being made anew), storage.ErrUnavailable.
+// readWhole streams an object at the upload rate, checking the batches against the metadata and the footer against the batches. A corrupt header or footer schedules a rewrite. Errors: *coldread.Damage, storage.ErrConflict (being rewritten), storage.ErrUnavailable.
 func (s *Service) readWhole(ctx context.Context, b *buckets.Bucket, seg *metadata.Segment) error {
 	o := s.buckets.Object(seg)
 	file, err := s.buckets.Open(ctx, seg)
@@ -197,7 +192,7 @@ func (s *Service) readWhole(ctx context.Context, b *buckets.Bucket, seg *metadat
 		return damageIn(o.Key, t.Pos, err)
 	}
 	if t.End != o.End || t.Digest != o.Digest {
-		return &coldread.Damage{Key: o.Key, Pos: t.Pos, Reason: fmt.Errorf("its data end at offset %d with digest %016x, recorded are %d and %016x", t.End, uint64(t.Digest), o.End, uint64(o.Digest))}
+		return &coldread.Damage{Key: o.Key, Pos: t.Pos, Reason: fmt.Errorf("data ends at offset %d with digest %016x, but the metadata has %d and %016x", t.End, uint64(t.Digest), o.End, uint64(o.Digest))}
 	}
 	footer := make([]byte, o.Bytes-o.Data)
 	if _, err := in.ReadAt(footer, o.Data); err != nil && !errors.Is(err, io.EOF) {
@@ -209,12 +204,12 @@ func (s *Service) readWhole(ctx context.Context, b *buckets.Bucket, seg *metadat
 	}
 	if _, _, err := segment.ParseHeader(front); err != nil || !bytes.Equal(footer, t.Footer()) {
 		s.Rotted(o)
-		return fmt.Errorf("object %s: its header or footer has rotted, and it is made anew from its records: %w", o.Key, storage.ErrConflict)
+		return fmt.Errorf("object %s has a corrupt header or footer and is being rewritten: %w", o.Key, storage.ErrConflict)
 	}
 	return nil
 }
 
-// frontOf is the front of an object as it is: Open puts what is known in the place of a header that has rotted.
+// frontOf reads an object's first n bytes directly, because Buckets.Open masks a corrupt header.
 func frontOf(ctx context.Context, b objectstore.Bucket, key string, n int) ([]byte, error) {
 	body, _, err := b.Get(ctx, key, objectstore.Range{Length: int64(n)})
 	if err != nil {
@@ -224,7 +219,7 @@ func frontOf(ctx context.Context, b objectstore.Bucket, key string, n int) ([]by
 	return front, buckets.Error(errors.Join(err, body.Close()))
 }
 
-// damageIn is an error of reading an object: damage, unless the store has not answered.
+// damageIn converts a corruption error to a *coldread.Damage, unless the store was unavailable.
 func damageIn(key string, pos int64, err error) error {
 	if errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, storage.ErrUnavailable) {
 		return &coldread.Damage{Key: key, Pos: pos, Reason: err}

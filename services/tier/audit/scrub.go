@@ -16,14 +16,13 @@ import (
 )
 
 const (
-	// scrubPause is between two objects that are asked for.
+	// scrubPause is the delay between objects.
 	scrubPause = 100 * time.Millisecond
-	// firstScrub is the part of the time between two scrubs after which the first one begins: a broker may be restarted every day.
+	// firstScrub shortens the interval before the first scrub, because a broker may restart daily.
 	firstScrub = 24 * 12
 )
 
-// scrubLoop reads the footer of every object again and again: one request that also shows whether the object is there with its length. The store keeps its bytes; what
-// it was told to forget, or what a lifecycle rule has removed, only asking shows. A footer that has rotted is made anew, see renewLoop.
+// scrubLoop periodically reads every object's footer. That one request also checks existence and size, which detects manual deletions and lifecycle rules.
 func (s *Service) scrubLoop(ctx context.Context) {
 	for next := s.every / firstScrub; ; next = s.every {
 		if pause.For(ctx, next) != nil {
@@ -33,7 +32,7 @@ func (s *Service) scrubLoop(ctx context.Context) {
 	}
 }
 
-// Scrub goes once over the objects that this broker looks after.
+// Scrub checks each object assigned to this broker once.
 func (s *Service) Scrub(ctx context.Context) {
 	for _, seg := range s.lookedAfter() {
 		s.present(ctx, seg)
@@ -43,8 +42,7 @@ func (s *Service) Scrub(ctx context.Context) {
 	}
 }
 
-// lookedAfter are the segments whose objects this broker looks after: those that it holds first, and those without copies whose topic it leads. They begin anywhere, so that
-// rounds that do not end leave nothing out for ever.
+// lookedAfter returns the segments that this broker audits. The list starts at a random index, so that interrupted rounds do not always skip the same objects.
 func (s *Service) lookedAfter() (out []*metadata.Segment) {
 	for t := range s.topics.All() {
 		for seg := range topics.Closed(t) {
@@ -60,7 +58,7 @@ func (s *Service) lookedAfter() (out []*metadata.Segment) {
 	return slices.Concat(out[first:], out[:first])
 }
 
-// looker is the broker that looks after an object; 0: nobody who is there.
+// looker returns the broker that audits an object: its first live replica or, without replicas, the topic's coordinator. It returns 0 if that broker is down.
 func (s *Service) looker(seg *metadata.Segment) storage.BrokerID {
 	if len(seg.Replicas) > 0 {
 		return s.topics.Holder(seg)
@@ -69,7 +67,7 @@ func (s *Service) looker(seg *metadata.Segment) storage.BrokerID {
 	return b
 }
 
-// present asks for one object. One that is definitely not there as recorded is made anew from the own copy, or told. A store that does not answer says nothing.
+// present checks one object, and repairs or reports it if it is missing or corrupt. It ignores an unreachable store.
 func (s *Service) present(ctx context.Context, seg *metadata.Segment) {
 	b, err := s.buckets.Of(ctx, seg)
 	if err == nil {
@@ -80,28 +78,27 @@ func (s *Service) present(ctx context.Context, seg *metadata.Segment) {
 		return
 	}
 	if now := s.stored(seg.ID); now == nil || now.Object != seg.Object {
-		return // the record has changed since
+		return // the metadata has changed
 	}
 	switch {
 	case errors.Is(err, coldread.ErrGone):
 		if err := s.replace(ctx, seg.ID); err != nil && ctx.Err() == nil {
-			s.log.WarnContext(ctx, "an object is missing and not uploaded anew yet", "segment", seg.ID.String(), "error", err)
+			s.log.WarnContext(ctx, "failed to repair a missing object", "segment", seg.ID.String(), "error", err)
 		}
 	case errors.Is(err, storage.ErrCorrupt):
 		s.proofs.miss(seg, true)
-		s.log.ErrorContext(ctx, "an object is not what is recorded", "segment", seg.ID.String(), "bucket", seg.Object.Bucket, "object", s.buckets.Key(seg), "copies", len(seg.Replicas), "error", err)
+		s.log.ErrorContext(ctx, "an object does not match the metadata", "segment", seg.ID.String(), "bucket", seg.Object.Bucket, "object", s.buckets.Key(seg), "copies", len(seg.Replicas), "error", err)
 		s.giveUpObject(ctx, seg)
 	}
 }
 
 const (
-	// readRounds is how many scrubs there are to one round in which objects are read whole; readSpeed bounds that, in bytes a second.
+	// A deep scrub runs once per scrubsPerDeepScrub intervals, at deepScrubRate bytes per second.
 	readRounds = 7
 	readSpeed  = 16 << 20
 )
 
-// readLoop reads objects whole, slowly, whose store keeps no checksums, such as a plain disk: nobody else sees them rot. As long as there is a copy they are made anew
-// from it. The first round begins soon, because a broker may be restarted more often than rounds are.
+// readLoop slowly reads whole objects in stores without checksums, such as a plain disk, where nothing else detects bit rot. The first round starts early, because a broker may restart more often than the interval.
 func (s *Service) readLoop(ctx context.Context) {
 	for next := s.every / 24; ; next = readRounds * s.every {
 		if pause.For(ctx, next) != nil {
@@ -111,12 +108,12 @@ func (s *Service) readLoop(ctx context.Context) {
 	}
 }
 
-// readAll is one round.
+// readAll fully verifies each assigned object that has no store checksum.
 func (s *Service) readAll(ctx context.Context) {
 	summed := map[string]bool{} // buckets whose stores keep checksums
 	for _, seg := range s.lookedAfter() {
 		if now := s.stored(seg.ID); now == nil || now.Object != seg.Object || summed[seg.Object.Bucket] {
-			continue // the record has changed since, or there is nothing to do
+			continue // the metadata has changed, or the store has checksums
 		}
 		b, err := s.buckets.Of(ctx, seg)
 		if err != nil {
@@ -125,10 +122,10 @@ func (s *Service) readAll(ctx context.Context) {
 		info, err := b.Head(ctx, s.buckets.Key(seg))
 		if err != nil || info.Sum.Kind != objectstore.None {
 			summed[seg.Object.Bucket] = err == nil
-			continue // one that is not there is the scrub's
+			continue // Scrub handles missing objects
 		}
 		if err := s.proved(ctx, b, seg); err != nil {
-			s.log.DebugContext(ctx, "an object was read whole", "segment", seg.ID.String(), "error", err)
+			s.log.DebugContext(ctx, "full verification of an object failed", "segment", seg.ID.String(), "error", err)
 		}
 		if pause.For(ctx, time.Duration(float64(seg.Object.Bytes)/readSpeed*float64(time.Second))) != nil {
 			return

@@ -16,24 +16,24 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// Bucket is an open bucket with the reader of its objects. What it writes waits for this broker's claim.
+// Bucket is an open bucket and its cold reader. Writes wait for this broker's claim.
 type Bucket struct {
 	*claim.Bucket
-	URL  string // of where it lies
+	URL  string // current location
 	Cold *coldread.Reader
-	// Writes, Looks and Left wait after failures: of uploads and of what is cluster-wide; of looks at objects whose copies are to go; of telling it about topics that have left it.
+	// Separate backoffs for uploads and cluster manifests, for verification before eviction, and for manifests of topics that moved to another bucket.
 	Writes, Looks, Left pause.Breaker
-	// Reads keeps why the last read failed. Nobody waits for it.
+	// Reads holds the last read error. Reads never back off.
 	Reads pause.Breaker
-	// Explained are the ranges that a restore from here knows.
+	// Explained are the ranges known to be in a manifest in this bucket.
 	Explained Explained
 
 	opened  Opened
-	silence pause.Breaker // of Hasty
-	asked   atomic.Int64  // when its folder was looked at, until that ends; else 0
+	silence pause.Breaker
+	asked   atomic.Int64 // start of the directory check in progress, or 0
 }
 
-// close returns when the last read has left.
+// close cancels reads, waits for them, and closes the bucket.
 func (b *Bucket) close(log *slog.Logger) {
 	over, cancel := context.WithCancel(context.Background())
 	cancel()
@@ -43,13 +43,13 @@ func (b *Bucket) close(log *slog.Logger) {
 	}
 }
 
-// Hangs reports whether a look at the folder of a bucket does not end.
+// Hangs reports whether a check of the bucket's directory has exceeded hangTimeout.
 func (b *Bucket) Hangs(now time.Time) bool {
 	at := b.asked.Load()
 	return at != 0 && now.Sub(time.Unix(0, at)) >= answerMost
 }
 
-// moved reports whether the folder of a bucket was moved, or has another one mounted over it. One look runs at a time: each that hangs keeps a thread.
+// moved reports whether the bucket's directory was moved or mounted over. Only one check runs at a time, because each hung call pins a thread.
 func (b *Bucket) moved(now time.Time) bool {
 	m, ok := b.opened.(interface{ Moved() bool })
 	if !ok || !b.asked.CompareAndSwap(0, now.UnixNano()) {
@@ -59,13 +59,13 @@ func (b *Bucket) moved(now time.Time) bool {
 	return m.Moved()
 }
 
-// Explained are the ranges that a manifest in a bucket is known to name. Ranges stay in the record of their topic for its life, so any later manifest names them, too.
+// Explained caches the ranges that a bucket's manifests include. Ranges are never removed from a topic, so later manifests include them too.
 type Explained struct {
 	mu     sync.Mutex
 	ranges map[storage.RangeID]struct{}
 }
 
-// maxExplained bounds what is remembered. What is forgotten costs a manifest.
+// maxExplained bounds the cache. A miss costs one manifest write.
 const maxExplained = 1 << 16
 
 // Add notes that a manifest of a topic was written.
@@ -80,14 +80,14 @@ func (e *Explained) Add(t *metadata.Topic) {
 	}
 }
 
-// Forget is for a bucket that has lost something.
+// Forget empties the set, so that manifests are written again.
 func (e *Explained) Forget() {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.ranges = nil
 }
 
-// Has reports whether a manifest there names a range.
+// Has reports whether a manifest is known to include r.
 func (e *Explained) Has(r storage.RangeID) bool {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -95,10 +95,10 @@ func (e *Explained) Has(r storage.RangeID) bool {
 	return ok
 }
 
-// hastyPatience is how long a hasty bucket has for an answer: its server may be gone for good.
+// hastyPatience is short because the bucket's server may no longer exist.
 const hastyPatience = 10 * time.Second
 
-// Hasty is a bucket that is given little time. Once it has not answered it is not asked for a while: that would cost as much for each object and topic.
+// Hasty wraps a bucket with a short HEAD timeout and backs off after a failure, so that an outage does not cost one timeout per object.
 type Hasty struct{ *Bucket }
 
 // Head implements objectstore.Bucket.

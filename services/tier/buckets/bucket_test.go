@@ -30,7 +30,6 @@ type plane struct{ topics.ControlPlane }
 
 func (plane) CachedState() *root.State { return &root.State{} }
 
-// TestHasty: a bucket that has not answered is left alone for a while, each time as long.
 func TestHasty(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := &away{}
@@ -65,7 +64,7 @@ func (f *folder) Moved() bool { return f.moved }
 
 func (*folder) Close() error { return nil }
 
-// TestOldFaultIsForgotten: why a bucket could not be opened is told until it opens, and not again when its folder has moved.
+// The error must not reappear when the directory moves later.
 func TestOldFaultIsForgotten(t *testing.T) {
 	for name, first := range map[string]func() error{
 		"refused": func() error { return objectstore.ErrDenied },

@@ -1,9 +1,8 @@
-// Package buckets holds the buckets that a broker has open: where each lies, the claim on it, the reader of its objects, and how long it is left alone after a failure.
+// Package buckets manages a broker's open buckets, each with its location, claim, cold reader and backoff state.
 //
-// A bucket opens when somebody needs it. One that should hold something and is not there is not made anew. A folder on a mount whose server is away can block a call for ever: whoever
-// asks for its bucket then gets an error after ten seconds.
+// Buckets are opened on demand. A missing bucket that should hold data is never recreated. Calls on a hung network mount can block indefinitely, so Get fails after ten seconds.
 //
-// Run owns the goroutines, but for openings, which may outlast it. No mutex is held over I/O. Nothing here has to survive a crash.
+// Run owns the goroutines, except for opens in progress, which may outlive it. No mutex is held during I/O. No state needs to survive a crash.
 package buckets
 
 import (
@@ -28,7 +27,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
-// Opened is a bucket that is to be closed.
+// Opened is a bucket that must be closed.
 type Opened interface {
 	objectstore.Bucket
 	Close() error
@@ -41,10 +40,10 @@ func openURL(ctx context.Context, url string, create bool) (Opened, error) {
 	return bucketurl.OpenExisting(ctx, url)
 }
 
-// ControlPlane is where claims are recorded, and what says whether a bucket should hold something.
+// ControlPlane stores the claims and the locations of objects.
 type ControlPlane interface {
 	claim.ControlPlane
-	// ReadAll are the topics of a vnode as of everything that was decided before the call.
+	// ReadAll is a linearizable read of all topics.
 	ReadAll(context.Context) (*metadata.Catalog, error)
 }
 
@@ -52,38 +51,38 @@ type ControlPlane interface {
 type Deps struct {
 	Topics       *topics.View
 	ControlPlane ControlPlane
-	// Open opens the bucket of a URL; objectstore.ErrNoBucket, if there is none and create does not allow to make one. Nil: bucketurl's.
+	// Open opens a bucket, returning objectstore.ErrNoBucket if it is missing and create is false. The default uses package bucketurl.
 	Open func(ctx context.Context, url string, create bool) (Opened, error)
-	// Examine tries out a bucket and says in one line what it does not do as it should, or nothing. Nil: nobody looks.
+	// Examine, if not nil, checks a bucket and returns a one-line description of any problem.
 	Examine func(ctx context.Context, b objectstore.Bucket) string
-	// Rotted is told of an object of which all records are there and the footer is not. It must not block.
+	// Rotted is called for an object with intact batches and a corrupt footer. It must not block.
 	Rotted func(coldread.Object)
-	// Suspect is told of each read of a segment's object that has failed.
+	// Suspect is called for each failed read of a segment's object.
 	Suspect func(context.Context, *metadata.Segment, error)
-	// Observe, if not nil, is told of every request to a bucket that tells: see retry.Bucket.Watch.
+	// Observe, if not nil, is called for each request to a bucket that supports it; see retry.Bucket.Watch.
 	Observe func(op string, err error, took time.Duration)
 	Logger  *slog.Logger
 }
 
-// Buckets are the open buckets of a broker by place. They stay open until Close: there are few.
+// Buckets caches a broker's open buckets by location. There are few, so they stay open until Close.
 type Buckets struct {
 	Cluster storage.ClusterID // does not change
 	deps    Deps
 	topics  *topics.View
 	log     *slog.Logger
 	opening singleflight.Group
-	memory  *coldread.Memory // of reads from all of them
+	memory  *coldread.Memory // shared by all cold readers
 
 	mu      sync.Mutex
 	byPlace map[root.Place]*Bucket
-	began   map[root.Place]time.Time // openings under way
+	began   map[root.Place]time.Time // opens in progress
 	failed  map[root.Place]unopened
 	closed  bool
-	fault   string     // what the last look at the broker's own bucket found wrong
-	faultAt root.Place // where it lay then
+	fault   string     // from the last health check of the default bucket
+	faultAt root.Place // its location at that time
 }
 
-// New returns the buckets of a cluster. Each is opened when somebody needs it.
+// New returns an empty set of buckets for a cluster.
 func New(cluster storage.ClusterID, deps Deps) *Buckets {
 	if deps.Open == nil {
 		deps.Open = openURL
@@ -94,31 +93,30 @@ func New(cluster storage.ClusterID, deps Deps) *Buckets {
 	}
 }
 
-// OpenExisting opens the bucket of a URL, wherever that means by now, beside those that are kept open. The caller closes it. Errors: objectstore.ErrNoBucket, or what the driver says.
+// OpenExisting opens url directly, bypassing the cache and recorded moves. The caller closes the bucket. Errors: objectstore.ErrNoBucket, or the driver's error.
 func (bs *Buckets) OpenExisting(ctx context.Context, url string) (Opened, error) {
 	return bs.deps.Open(ctx, url, false)
 }
 
-// unopened is why a bucket could not be opened, which is believed until a time.
+// unopened is a cached error from opening a bucket.
 type unopened struct {
 	err   error
 	until time.Time
 }
 
-var errNotAsked = errors.New("cannot be asked now")
+var errNotAsked = errors.New("the metadata is unavailable")
 
 const (
-	// openAgain is how long a bucket that could not be opened is left alone, and askAgain if only the metadata did not say whether it may be made.
+	// A failed open is retried after openRetryInterval, or after metadataRetryInterval if only the metadata was unavailable.
 	openAgain = 10 * time.Second
 	askAgain  = time.Second
-	// answerMost is how long a folder may take to open, or to be looked at. On a mount whose server is away such calls do not end, and nothing can end them.
+	// answerMost limits the wait for opening or checking a directory. On a hung mount these calls cannot be canceled.
 	answerMost = 10 * time.Second
 )
 
-var errHangs = fmt.Errorf("%w: it does not answer: if it is a folder, is the server of its mount away?", storage.ErrUnavailable)
+var errHangs = fmt.Errorf("%w: the bucket is not responding: if it is a directory, check its mount", storage.ErrUnavailable)
 
-// Get returns the bucket that a URL means, opening it if it is not. It waits for no folder that hangs. Errors: storage.ErrUnavailable with what keeps it from being opened,
-// storage.ErrClosed.
+// Get returns the bucket for url, following moves and opening it if needed. It fails fast on a hung directory. Errors: storage.ErrUnavailable with the cause, storage.ErrClosed.
 func (bs *Buckets) Get(ctx context.Context, url string) (*Bucket, error) {
 	at := bs.topics.Place(url)
 	bs.mu.Lock()
@@ -147,7 +145,7 @@ func (bs *Buckets) Get(ctx context.Context, url string) (*Bucket, error) {
 	case <-time.After(answerMost):
 		bs.mu.Lock()
 		defer bs.mu.Unlock()
-		if b := bs.byPlace[at]; b != nil { // at this moment
+		if b := bs.byPlace[at]; b != nil { // opened just in time
 			return b, nil
 		}
 		bs.failed[at] = unopened{err: errHangs}
@@ -157,7 +155,7 @@ func (bs *Buckets) Get(ctx context.Context, url string) (*Bucket, error) {
 
 var errBucketsClosed = fmt.Errorf("buckets: %w", storage.ErrClosed)
 
-// make opens a bucket and keeps it, or why it can't be.
+// make opens a bucket and caches it, or the error.
 func (bs *Buckets) make(ctx context.Context, at root.Place) (*Bucket, error) {
 	url := at.URL
 	bs.mu.Lock()
@@ -200,7 +198,7 @@ func (bs *Buckets) make(ctx context.Context, at root.Place) (*Bucket, error) {
 	closed := bs.closed
 	if !closed {
 		bs.byPlace[at] = b
-		delete(bs.failed, at) // else it is told again once the bucket is left
+		delete(bs.failed, at) // or the stale error would reappear once the bucket is closed
 	}
 	bs.mu.Unlock()
 	if closed {
@@ -209,23 +207,23 @@ func (bs *Buckets) make(ctx context.Context, at root.Place) (*Bucket, error) {
 	return b, nil
 }
 
-// unused refuses to make a new bucket in the place of one that should hold something. Where the metadata cannot be asked now, it may.
+// unused returns an error if the metadata has objects in the bucket or cannot be read.
 func (bs *Buckets) unused(ctx context.Context, url string) error {
 	all, err := bs.deps.ControlPlane.ReadAll(ctx)
 	if err != nil {
-		return fmt.Errorf("bucket %s is not there, and whether it should be %w: %w", url, errNotAsked, err)
+		return fmt.Errorf("bucket %s does not exist and cannot be created while %w: %w", url, errNotAsked, err)
 	}
 	for t := range all.Topics() {
 		for seg := range topics.Closed(t) {
 			if seg.Object != nil && bs.topics.Place(seg.Object.Bucket).URL == url {
-				return fmt.Errorf("bucket %s is not there, and topic %s has records in it: is its volume mounted, and is it the same folder on all brokers; if it lies elsewhere now, malachi tiering move: %w", url, t.Name, objectstore.ErrNoBucket)
+				return fmt.Errorf("bucket %s does not exist, but topic %s has records in it: check that its volume is mounted and shared by all brokers; if it has moved, run `malachi tiering move`: %w", url, t.Name, objectstore.ErrNoBucket)
 			}
 		}
 	}
 	return nil
 }
 
-// Close ends all reads and closes the buckets. It comes after Run.
+// Close cancels all reads and closes the buckets. Call it after Run returns.
 func (bs *Buckets) Close() {
 	bs.mu.Lock()
 	open := bs.byPlace
@@ -236,7 +234,7 @@ func (bs *Buckets) Close() {
 	}
 }
 
-// leaveMoved closes a bucket that was moved, and reports whether it was: the next who needs it opens what is there.
+// leaveMoved closes a bucket whose directory has moved, so that Get reopens it. It reports whether it had moved.
 func (bs *Buckets) leaveMoved(b *Bucket) bool {
 	if !b.moved(time.Now()) {
 		return false
@@ -247,7 +245,7 @@ func (bs *Buckets) leaveMoved(b *Bucket) bool {
 	left := len(bs.byPlace) < before
 	bs.mu.Unlock()
 	if left {
-		bs.log.Warn("the folder of a bucket is not where it was: it is opened anew", "bucket", b.URL)
+		bs.log.Warn("bucket directory was moved or remounted; reopening it", "bucket", b.URL)
 		b.close(bs.log)
 	}
 	return true

@@ -13,12 +13,10 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// aheadBytes is what one GET of a whole copy brings.
+// aheadBytes is the GET size for sequential reads.
 const aheadBytes = 8 << 20
 
-// OpenAs opens the object of a segment, of size bytes, as the file that it is in the topic of known, which is the segment's header as the record gives it: the file's
-// header names that topic, all else is the same. If the object's own header has rotted, known stands in its place. The result is for one goroutine, and reads fastest
-// from front to back. Errors: storage.ErrCorrupt, or objectstore's.
+// OpenAs opens a segment's object as a file, rewriting the topic UID in its header to that of known, the header according to the metadata. A corrupt header is replaced by known. The result is optimized for sequential reads and is not safe for concurrent use. Errors: storage.ErrCorrupt, or objectstore's.
 func OpenAs(ctx context.Context, b objectstore.Bucket, key string, size int64, known segment.Header) (io.ReaderAt, error) {
 	f, uid := NewFile(ctx, b, key, size), known.ID.Range.Topic
 	f.ReadAhead()
@@ -50,7 +48,7 @@ func OpenAs(ctx context.Context, b objectstore.Bucket, key string, size int64, k
 	return f, nil
 }
 
-// headerAs is a known header in the place of one that does not verify, for the reason given. It must end where the first batch begins.
+// headerAs encodes known as a replacement for a corrupt header. It returns why unless the result ends exactly at the first batch.
 func (o *File) headerAs(known segment.Header, why error) ([]byte, error) {
 	front, err := known.Encode()
 	if err != nil {
@@ -66,10 +64,10 @@ func (o *File) headerAs(known segment.Header, why error) ([]byte, error) {
 	return front, nil
 }
 
-// readAtLeast is what one GET for a header or footer brings.
+// readAtLeast is the minimum GET size.
 const readAtLeast = 64 << 10
 
-// File reads an object like a file, with the last piece kept. It is for one goroutine.
+// File reads an object like a file, buffering the last GET. It is not safe for concurrent use.
 type File struct {
 	ctx   context.Context //nolint:containedctx // lives for one reading
 	b     objectstore.Bucket
@@ -78,7 +76,7 @@ type File struct {
 	ahead int64
 	at    int64
 	data  []byte
-	front []byte // stands in place of the first bytes
+	front []byte // overlays the first bytes
 }
 
 // NewFile reads the object of a key, of size bytes, in small pieces.
@@ -86,7 +84,7 @@ func NewFile(ctx context.Context, b objectstore.Bucket, key string, size int64) 
 	return &File{ctx: ctx, b: b, key: key, size: size}
 }
 
-// ReadAhead is for who reads all of it, from front to back.
+// ReadAhead switches to large GETs for a sequential read.
 func (o *File) ReadAhead() { o.ahead = aheadBytes }
 
 // ReadAt implements io.ReaderAt.
@@ -99,7 +97,7 @@ func (o *File) ReadAt(p []byte, off int64) (int, error) {
 		n := min(max(want, readAtLeast, o.ahead), o.size-off)
 		data, err := o.fetch(off, n)
 		if errors.Is(err, storage.ErrCorrupt) && n == o.size && n > 1 {
-			// Stores compare whole objects with their checksums: what has not rotted comes in parts.
+			// Stores verify checksums only on whole-object reads, so partial reads can still return the intact data.
 			var rest []byte
 			data, err = o.fetch(0, n/2)
 			if err == nil {
@@ -107,7 +105,7 @@ func (o *File) ReadAt(p []byte, off int64) (int, error) {
 			}
 			data = append(data, rest...)
 		}
-		if errors.Is(err, objectstore.ErrRange) { // it may have lost its end: what is left counts
+		if errors.Is(err, objectstore.ErrRange) { // the object may be truncated; read what remains
 			info, herr := o.b.Head(o.ctx, o.key)
 			if herr == nil && info.Size < o.size {
 				o.size = info.Size

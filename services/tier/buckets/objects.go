@@ -16,7 +16,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// Name is what the name of a segment's object says.
+// Name returns the components of a segment's object key.
 func Name(seg *metadata.Segment) tiering.Name {
 	n := tiering.Name{Segment: seg.ID, Base: seg.Base, Attempt: seg.Object.Attempt}
 	if o := seg.Object.Origin; o != nil {
@@ -25,7 +25,7 @@ func Name(seg *metadata.Segment) tiering.Name {
 	return n
 }
 
-// Key is the name of a segment's object in its bucket.
+// Key returns a segment's object key.
 func (bs *Buckets) Key(seg *metadata.Segment) string {
 	if o := seg.Object.Origin; o != nil {
 		return Name(seg).Key(o.Cluster)
@@ -33,13 +33,13 @@ func (bs *Buckets) Key(seg *metadata.Segment) string {
 	return Name(seg).Key(bs.Cluster)
 }
 
-// Object is a segment's object as its reader wants it.
+// Object describes a segment's object for the cold reader.
 func (bs *Buckets) Object(seg *metadata.Segment) coldread.Object {
 	held := seg.Stored()
 	return coldread.Object{Key: bs.Key(seg), Bytes: int64(seg.Object.Bytes), ID: seg.ID, Base: seg.Base, End: held.End, Data: int64(held.DataBytes), Digest: held.Digest}
 }
 
-// Of is the open bucket in which a segment's object lies. Errors: storage.ErrUnavailable (it has no object), *coldread.Away.
+// Of returns the bucket that holds a segment's object. Errors: storage.ErrUnavailable (no object), *coldread.UnreachableError.
 func (bs *Buckets) Of(ctx context.Context, seg *metadata.Segment) (*Bucket, error) {
 	if seg.Object == nil {
 		return nil, fmt.Errorf("segment %s has no object: %w", seg.ID, storage.ErrUnavailable)
@@ -51,8 +51,7 @@ func (bs *Buckets) Of(ctx context.Context, seg *metadata.Segment) (*Bucket, erro
 	return b, nil
 }
 
-// Open opens the object of a segment as the file that a copy here would be: see OpenAs. Nothing of it is verified. storage.ErrCorrupt, also of
-// ReadAt: there is no such object or part of it; storage.ErrUnavailable: its bucket does not answer.
+// Open opens a segment's object as if it were a local replica, without verifying it; see OpenAs. Open and ReadAt return storage.ErrCorrupt for missing data and storage.ErrUnavailable for an unreachable bucket.
 func (bs *Buckets) Open(ctx context.Context, seg *metadata.Segment) (io.ReaderAt, error) {
 	b, err := bs.Of(ctx, seg)
 	if err != nil {
@@ -65,7 +64,7 @@ func (bs *Buckets) Open(ctx context.Context, seg *metadata.Segment) (io.ReaderAt
 	return file{f}, nil
 }
 
-// headerOf is the header that a segment got when it was opened, as far as the record still has it.
+// headerOf reconstructs a segment's header from the metadata, as far as possible.
 func (bs *Buckets) headerOf(seg *metadata.Segment) segment.Header {
 	h := segment.Header{ID: seg.ID, Base: seg.Base, CreateTime: seg.CreateTime}
 	t, ok := bs.topics.CachedTopicByUID(seg.ID.Range.Topic)
@@ -82,7 +81,7 @@ func (bs *Buckets) headerOf(seg *metadata.Segment) segment.Header {
 	return h
 }
 
-// file is an object whose errors are those of storage.
+// file converts an object's read errors with ToStorageError.
 type file struct{ io.ReaderAt }
 
 // ReadAt implements io.ReaderAt.
@@ -91,7 +90,7 @@ func (f file) ReadAt(p []byte, off int64) (int, error) {
 	return n, Error(err)
 }
 
-// Error is an error of a bucket in the words of storage: what is not there, or not as long as it should be, is storage.ErrCorrupt, and all else storage.ErrUnavailable.
+// Error maps a missing or truncated object to storage.ErrCorrupt, and other bucket errors to storage.ErrUnavailable.
 func Error(err error) error {
 	switch {
 	case err == nil, errors.Is(err, io.EOF), errors.Is(err, storage.ErrCorrupt), errors.Is(err, storage.ErrNewerFormat):
@@ -127,7 +126,7 @@ func (bs *Buckets) Read(ctx context.Context, seg *metadata.Segment, from storage
 	return got, nil
 }
 
-// readAhead has the segment behind this one fetched before its reader asks for it.
+// readAhead prefetches the segment after seg.
 func (bs *Buckets) readAhead(ctx context.Context, seg *metadata.Segment, pace coldread.Pace) {
 	t, ok := bs.topics.CachedTopicByUID(seg.ID.Range.Topic)
 	if !ok {

@@ -12,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/topics"
 )
 
-// Run keeps the claims on all buckets that this cluster writes to, and tries out the broker's own, until ctx ends. Close comes after it, and after all who use buckets.
+// Run renews the claims on all of the cluster's buckets and health-checks the default bucket, until ctx is done. Call Close after Run and all users have finished.
 func (bs *Buckets) Run(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
@@ -33,22 +33,22 @@ func (bs *Buckets) Run(ctx context.Context) {
 	}
 }
 
-// look looks after the claim on one bucket.
+// look renews the claim on one bucket and logs its loss.
 func (bs *Buckets) look(ctx context.Context, b *Bucket) {
 	if bs.leaveMoved(b) {
 		return
 	}
 	before := b.Taken()
 	b.Look(ctx)
-	if before && !b.Taken() { // it was reclaimed, and others have written
+	if before && !b.Taken() { // reclaimed; the clone may have changed the manifests
 		b.Explained.Forget()
 	}
 	if b.Taken() && !before {
-		bs.log.ErrorContext(ctx, "nothing is written to the bucket any more", "bucket", b.URL, "reason", claim.ErrTaken, "what_to_do", claim.Help)
+		bs.log.ErrorContext(ctx, "stopped writing to the bucket", "bucket", b.URL, "reason", claim.ErrTaken, "what_to_do", claim.Help)
 	}
 }
 
-// Claimed are the buckets that this cluster writes to or has written to: the broker's own, those that policies of topics name, and those with a claim on record.
+// Claimed returns the URLs of the buckets that this cluster writes or has written to: the default bucket, those in topic policies, and those with a recorded claim.
 func (bs *Buckets) Claimed() (out []string) {
 	add := func(url string) {
 		if url != "" && !slices.Contains(out, url) {
@@ -67,7 +67,7 @@ func (bs *Buckets) Claimed() (out []string) {
 	return out
 }
 
-// Lost reports whether another copy of this cluster has a bucket.
+// Lost reports whether a clone of this cluster owns the bucket.
 func (bs *Buckets) Lost(url string) bool {
 	at := bs.topics.Place(url)
 	bs.mu.Lock()
@@ -76,8 +76,7 @@ func (bs *Buckets) Lost(url string) bool {
 	return b != nil && b.Taken()
 }
 
-// CloseSource closes the bucket that a restore has read, unless this cluster writes to it, or has something there, or nobody can tell: who names many buckets
-// must not fill a broker's memory. The caller sees to it that no other restore reads it.
+// CloseSource closes a restore's source bucket to bound memory use, unless the cluster may still need it. The caller ensures that no other restore is reading it.
 func (bs *Buckets) CloseSource(ctx context.Context, url string) error {
 	at := bs.topics.Place(url)
 	if slices.ContainsFunc(bs.Claimed(), func(other string) bool { return bs.topics.Place(other) == at }) {

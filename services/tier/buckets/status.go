@@ -13,20 +13,20 @@ import (
 	"github.com/malachilog/malachi/tiering/coldread"
 )
 
-// Status is what this broker knows of a bucket.
+// Status is this broker's view of a bucket.
 type Status struct {
 	URL string
-	// Failing is why the last upload failed, if none has worked since.
+	// Failing is the last upload error, cleared on success.
 	Failing string
-	// ReadFault is why the last read for a reader failed, if none has worked since.
+	// ReadFault is the last cold read error, cleared on success.
 	ReadFault string
-	// Fault is why the bucket cannot be opened, or what it was found not to do as it should, if it is the broker's own.
+	// Fault describes why the bucket is unusable or, for the default bucket, why it failed its health check.
 	Fault string
-	// Cold are the figures of reads from its objects.
+	// Cold holds the cold read statistics.
 	Cold coldread.Stats
 }
 
-// Status tells of the open buckets, and of those that cannot be opened, by URL.
+// Status returns the status of the open buckets and of those that failed to open.
 func (bs *Buckets) Status() []Status {
 	bs.mu.Lock()
 	defer bs.mu.Unlock()
@@ -43,7 +43,7 @@ func (bs *Buckets) Status() []Status {
 	return append(all, Status{URL: at.URL, Fault: fault})
 }
 
-// known is Status without what examine has found. Called with mu held.
+// known is Status without the health check result. Called with mu held.
 func (bs *Buckets) known() (out []Status) {
 	for at, why := range bs.failed {
 		if bs.byPlace[at] == nil && bs.topics.Place(at.URL) == at {
@@ -76,10 +76,10 @@ func text(err error) string {
 	return err.Error()
 }
 
-// examineAgain is how long a bucket that was found at fault waits for the next look.
+// examineAgain is the delay before an unhealthy bucket is checked again.
 const examineAgain = time.Minute
 
-// Level is that of failures of the broker's own bucket: once its fault was told, others of the same cause are no news.
+// Level returns the level for logging bucket errors. It is Debug once a health check failure has been logged, to avoid repetition.
 func (bs *Buckets) Level() slog.Level {
 	bs.mu.Lock()
 	defer bs.mu.Unlock()
@@ -89,7 +89,7 @@ func (bs *Buckets) Level() slog.Level {
 	return slog.LevelWarn
 }
 
-// examine tries out the broker's own bucket until it does what Malachi needs, and tells each fault once. Nothing waits for it.
+// examine checks the default bucket until it passes, logging each distinct problem once. Nothing waits for it.
 func (bs *Buckets) examine(ctx context.Context) {
 	own := bs.topics.Bucket
 	if own == "" || bs.deps.Examine == nil {
@@ -111,12 +111,12 @@ func (bs *Buckets) examine(ctx context.Context) {
 		bs.mu.Unlock()
 		if fault == "" {
 			if before != "" {
-				bs.log.InfoContext(ctx, "the bucket does what it should now", "bucket", own)
+				bs.log.InfoContext(ctx, "bucket health check passed", "bucket", own)
 			}
 			return
 		}
 		if fault != before {
-			bs.log.WarnContext(ctx, "the bucket does not do what it should; writes and local reads go on", "bucket", own, "fault", fault,
+			bs.log.WarnContext(ctx, "bucket health check failed; writes and local reads continue", "bucket", own, "fault", fault,
 				"more", fmt.Sprintf("malachi doctor bucket '%s'", own))
 		}
 		if pause.For(ctx, examineAgain) != nil {

@@ -13,29 +13,29 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// maxClaim is more than a claim has bytes.
+// maxClaim bounds the size of a claim object in bytes.
 const maxClaim = 256
 
-// Bucket is a bucket of which one process holds the claim: what changes something waits until the claim stands. Reads do not wait. Its methods are safe for concurrent use.
+// Bucket wraps a bucket so that mutations wait for this process's claim. Reads do not wait. It is safe for concurrent use.
 type Bucket struct {
 	objectstore.Bucket
 	holder *Holder
-	every  time.Duration // between two looks
+	every  time.Duration // renewal interval
 	now    func() time.Time
 
 	mu      sync.Mutex
 	looking bool
 	next    time.Time
-	err     error         // of the last look
-	changed chan struct{} // closed after each look
+	err     error         // from the last renewal
+	changed chan struct{} // closed after each renewal
 }
 
-// Hold returns b for a cluster. Nothing is written to it until Look has been called, and it is to be called often: it looks when that is due. wait is that of New.
+// Hold guards b with a claim for the cluster. Writes are possible only while the caller calls Renew frequently. wait is as in New.
 func Hold(b objectstore.Bucket, cluster storage.ClusterID, r Register, wait time.Duration, now func() time.Time) *Bucket {
 	return &Bucket{Bucket: b, holder: New(r, claims{b, cluster}, wait, now), every: wait / 4, now: now, changed: make(chan struct{})}
 }
 
-// Look looks for claims of others if that is due. One look runs at a time.
+// Look renews the lease if that is due and no renewal is in progress.
 func (b *Bucket) Look(ctx context.Context) {
 	if !b.due() {
 		return
@@ -50,7 +50,7 @@ func (b *Bucket) Look(ctx context.Context) {
 	b.changed = make(chan struct{})
 }
 
-// due reports whether it is time for the next look, and notes that one begins.
+// due reports whether a renewal is due, and marks it as started.
 func (b *Bucket) due() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -62,7 +62,7 @@ func (b *Bucket) due() bool {
 	return true
 }
 
-// May is nil if this process may write now. Errors: storage.ErrUnavailable (not yet, or the bucket does not answer), ErrTaken.
+// May returns nil if this process may write now. Errors: storage.ErrUnavailable (no lease yet, or the bucket is unreachable), ErrTaken.
 func (b *Bucket) May() error {
 	err := b.holder.May()
 	if !errors.Is(err, ErrWaiting) {
@@ -76,7 +76,7 @@ func (b *Bucket) May() error {
 	return fmt.Errorf("%w: %w", storage.ErrUnavailable, err)
 }
 
-// Wait is May once that is decided: while looks succeed and nobody has had the time to object, it waits.
+// Wait is like CheckWritable, but blocks through the objection period as long as renewals succeed.
 func (b *Bucket) Wait(ctx context.Context) error {
 	for {
 		b.mu.Lock()
@@ -94,7 +94,7 @@ func (b *Bucket) Wait(ctx context.Context) error {
 	}
 }
 
-// allow is Wait in the words of a bucket.
+// allow is Wait with objectstore errors.
 func (b *Bucket) allow(ctx context.Context, op, key string) error {
 	err := b.Wait(ctx)
 	switch {
@@ -134,16 +134,15 @@ func (b *Bucket) Delete(ctx context.Context, keys []string) []error {
 	return b.Bucket.Delete(ctx, keys)
 }
 
-// GiveUp is called when something in the bucket proves that another copy of this cluster has written there: nothing is written any more until the process ends.
+// GiveUp stops writes until the bucket is reclaimed or the process restarts. Call it on evidence that a clone of this cluster has written to the bucket.
 func (b *Bucket) GiveUp() { b.holder.giveUp() }
 
-// Reclaim says for a person that no other copy of this cluster is at work. It returns once that has proved true, or ErrTaken if one has objected. What is known of the
-// bucket's content counts no more then.
+// Reclaim takes the bucket back at an operator's request. It waits out the objection period, and returns ErrTaken if a clone objects. Cached knowledge of the bucket's content is stale afterwards.
 func (b *Bucket) Reclaim(ctx context.Context) error {
 	if err := b.holder.Reclaim(ctx); err != nil {
 		return err
 	}
-	for given := b.holder.May(); errors.Is(given, ErrTaken) && b.holder.May() == given; { // until it has begun anew
+	for given := b.holder.May(); errors.Is(given, ErrTaken) && b.holder.May() == given; { // until the holder has reset
 		b.mu.Lock()
 		changed := b.changed
 		b.mu.Unlock()
@@ -156,17 +155,17 @@ func (b *Bucket) Reclaim(ctx context.Context) error {
 	return b.Wait(ctx)
 }
 
-// Taken reports whether another copy of this cluster has the bucket.
+// Taken reports whether a clone of this cluster owns the bucket.
 func (b *Bucket) Taken() bool { return errors.Is(b.holder.May(), ErrTaken) }
 
-// Fault is why the last look has found out nothing, or nil.
+// Fault returns the error of the last renewal, or nil.
 func (b *Bucket) Fault() error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.err
 }
 
-// claims are those in a bucket.
+// claims implements Store on a bucket.
 type claims struct {
 	b       objectstore.Bucket
 	cluster storage.ClusterID
@@ -179,7 +178,7 @@ func (c claims) Write(ctx context.Context, next tiering.Claim) (tiering.Claim, e
 		return next, err
 	}
 	there, err := c.Read(ctx, next.Epoch)
-	if err == nil && there.Epoch == 0 { // it exists and does not: the store shows it later, or never
+	if err == nil && there.Epoch == 0 { // the store says it exists but does not return it
 		there = spoiled(next.Epoch)
 	}
 	return there, err
@@ -188,7 +187,7 @@ func (c claims) Write(ctx context.Context, next tiering.Claim) (tiering.Claim, e
 // Read implements claim.Store.
 func (c claims) Read(ctx context.Context, epoch uint64) (tiering.Claim, error) {
 	found, err := c.read(ctx, epoch)
-	if errors.Is(err, storage.ErrCorrupt) { // perhaps on its way
+	if errors.Is(err, storage.ErrCorrupt) { // retry once: it may have been corrupted in transit
 		found, err = c.read(ctx, epoch)
 	}
 	switch {
@@ -211,7 +210,7 @@ func (c claims) read(ctx context.Context, epoch uint64) (tiering.Claim, error) {
 	}
 	found, err := tiering.ParseClaim(text)
 	if err == nil && found.Epoch != epoch {
-		err = fmt.Errorf("claim %d stands in the place of %d: %w", found.Epoch, epoch, storage.ErrCorrupt)
+		err = fmt.Errorf("claim %d is stored under epoch %d: %w", found.Epoch, epoch, storage.ErrCorrupt)
 	}
 	return found, err
 }
@@ -220,7 +219,7 @@ func spoiled(epoch uint64) tiering.Claim {
 	return tiering.Claim{Epoch: epoch, Token: Spoiled}
 }
 
-// Standing returns the claim of a cluster that is written in the place of an epoch, Epoch 0 if there is none, and whether none stands behind it.
+// Standing returns the claim stored for an epoch (Epoch 0 if none), and whether the next epoch is free.
 func Standing(ctx context.Context, b objectstore.Bucket, cluster storage.ClusterID, epoch uint64) (at tiering.Claim, last bool, err error) {
 	c := claims{b, cluster}
 	if at, err = c.Read(ctx, epoch); err != nil {

@@ -25,7 +25,7 @@ func (r *record) Record(_ context.Context, _, next tiering.Claim) error {
 	return nil
 }
 
-// TestWritesWait: nothing is put, begun or deleted in a bucket before the claim on it stands, nor after it was given up; reads go on.
+// Mutations fail before the claim is acquired and after it is lost. Reads always work.
 func TestWritesWait(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	synctest.Test(t, func(t *testing.T) {

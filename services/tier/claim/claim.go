@@ -1,22 +1,14 @@
-// Package claim keeps two copies of one cluster from writing to one bucket. A folder that was copied and started beside its original, and a machine that was
-// set back to an earlier state, have the same identity and know nothing of each other. Each would name its objects like the other's, overrule its
-// manifests, and delete by facts of its own what the other still reads.
+// Package claim prevents clones of a cluster from writing to the same bucket. A copied data directory or a rolled-back machine has the original's cluster ID. It would reuse the original's object keys, override its manifests, and delete objects that it still reads.
 //
 // # Protocol
 //
-// A claim is an object that nobody overwrites: epoch n of the cluster, with a random token. The cluster's metadata records a claim before it is written, so
-// two copies of the metadata that go different ways claim the same epoch with different tokens, and only one gets it. Each process makes a claim of its own when it begins, and
-// waits. It may write from the first look that begins a wait later and finds no claim behind the recorded one, and for as long as it finds none: a permission ends
-// one wait after the beginning of the look that gave it.
+// A claim is an immutable object with an epoch and a random token. It is recorded in the metadata before it is written, so diverged clones claim the same epoch with different tokens and only one succeeds. Each process makes a new claim at startup and waits for the objection period. After that, each renewal that finds no later claim grants a write lease, which lasts one period from the start of that renewal.
 //
-// Who meets a claim that is not its own cluster's does one of two things. If it may write at that moment, the other one cannot have been allowed to yet: it objects with a
-// further claim, which the other one finds before it is. If it may not, the other one may have written: it gives the bucket up, unless another process of its cluster objects
-// within a wait.
+// If a process with a lease finds a foreign claim, the clone cannot have a lease yet. The process objects by writing a further claim, which the clone sees before it can get one. A process without a lease must assume that the clone has written. It relinquishes the bucket, unless another process of its cluster objects within one period.
 //
-// So at most one copy writes at a time, and none writes over what it does not know. Who was cut off from the bucket while a copy of it took it gives way, until a person says that
-// the copy is gone (Reclaim). No clock is compared with another's; only their rates must be about the same.
+// So at most one clone writes at a time, and none overwrites data it does not know about. A cluster that was cut off while a clone took over stays fenced until an operator calls Reclaim. Clocks need similar rates but no synchronization.
 //
-// A crash at any point leaves a claim that is recorded and perhaps not written. Whoever looks next writes it first.
+// A crash can leave a claim recorded but not written. The next renewal writes it first.
 package claim
 
 import (
@@ -33,37 +25,36 @@ import (
 
 // Register is where a cluster records its claims on one bucket.
 type Register interface {
-	// Last is the newest claim on record. It may be behind.
+	// Last returns the latest recorded claim. It may be stale.
 	Last() tiering.Claim
-	// Read is Last as of everything that was recorded before the call.
+	// Read is a linearizable Last.
 	Read(context.Context) (tiering.Claim, error)
-	// Record puts next in the place of last. storage.ErrConflict: another is there.
+	// Record replaces last with next, or returns storage.ErrConflict if last is not current.
 	Record(ctx context.Context, last, next tiering.Claim) error
-	// Recognise is asked where nothing is on record for a bucket in which somebody has claimed. It reports whether that was this very cluster, which knows the bucket
-	// under another name; from then on its claims there count here, too.
+	// Recognise is called for a bucket that has claims but none in the metadata. It reports whether this cluster made them under another URL, and if so records the alias.
 	Recognise(context.Context, Store) (bool, error)
 }
 
-// Store is where the claims of all copies of a cluster are written.
+// Store holds the claims of all clones of a cluster.
 type Store interface {
 	// Write writes c if its epoch is free, and returns what is there then.
 	Write(ctx context.Context, c tiering.Claim) (tiering.Claim, error)
-	// Read returns the claim of an epoch; its Epoch is 0 if there is none, and its Token is Spoiled if what is there cannot be read.
+	// Read returns the claim of an epoch. Its Epoch is 0 if there is none, and its Token is CorruptToken if it is unreadable.
 	Read(ctx context.Context, epoch uint64) (tiering.Claim, error)
 }
 
 // Spoiled is the token of a claim that cannot be read.
 var Spoiled [16]byte
 
-// Errors of May.
+// Errors of CheckWritable.
 var (
-	// ErrTaken: another copy of this cluster uses the bucket, or has used it since this one was set back. It stays so until somebody reclaims the bucket, or the process ends.
-	ErrTaken = errors.New("another copy of this cluster has written here since this one was copied or set back to an earlier state")
-	// ErrWaiting: not yet known to be the only one.
-	ErrWaiting = errors.New("waits until no other copy of this cluster objects")
+	// ErrTaken means that a clone uses the bucket, or used it after the state that this cluster was rolled back to. It persists until a reclaim or restart.
+	ErrTaken = errors.New("a clone of this cluster has written to the bucket, or this cluster was rolled back")
+	// ErrWaiting means that this process has no lease yet.
+	ErrWaiting = errors.New("waiting to confirm that no clone of this cluster uses the bucket")
 )
 
-// Holder is one process's claim on one bucket. Its methods are safe for concurrent use; one goroutine calls Look.
+// Holder is one process's claim on one bucket. It is safe for concurrent use, but only one goroutine may call Renew.
 type Holder struct {
 	register Register
 	store    Store
@@ -71,18 +62,18 @@ type Holder struct {
 	now      func() time.Time
 
 	begun   bool          // this process has made its first claim
-	from    time.Time     // when it may write at the earliest
+	from    time.Time     // end of the objection period
 	written uint64        // the newest recorded epoch that is known to be written
-	met     tiering.Claim // the record as it was when another's claim was met without being allowed to object
+	met     tiering.Claim // the recorded claim when a foreign one was found without a lease
 	metAt   time.Time
 
 	mu      sync.Mutex
-	until   time.Time // when it may write no more
+	until   time.Time
 	taken   bool
-	takenAt tiering.Claim // the record then: another one is that of Reclaim
+	takenAt tiering.Claim // the recorded claim at that time; a change indicates a Reclaim
 }
 
-// New returns a Holder that may not write yet. wait is how long one is waited for who may object; Look is to be called several times in it.
+// New returns a Holder without a lease. wait is the objection period; call Renew several times per period.
 func New(r Register, s Store, wait time.Duration, now func() time.Time) *Holder {
 	return &Holder{register: r, store: s, wait: wait, now: now}
 }
@@ -100,13 +91,13 @@ func (h *Holder) May() error {
 	return nil
 }
 
-// Look makes the first claim, finds out whether it still stands, or objects to another's. An error is that of the register or the store: nothing was found out.
+// Look makes the initial claim, extends the lease, or objects to a foreign claim. Errors come from the register or the store and leave the lease unchanged.
 func (h *Holder) Look(ctx context.Context) error {
 	if errors.Is(h.May(), ErrTaken) && !h.reclaimed() {
 		return nil
 	}
 	err := h.look(ctx)
-	if errors.Is(err, storage.ErrConflict) { // another broker of this cluster has claimed meanwhile: the next look sees it
+	if errors.Is(err, storage.ErrConflict) { // another broker of this cluster claimed concurrently; the next renewal sees it
 		return nil
 	}
 	return err
@@ -138,22 +129,22 @@ func (h *Holder) look(ctx context.Context) error {
 	return nil
 }
 
-// settle sees to it that a recorded claim is written, and reports whether it is.
+// settle writes a recorded claim to the store, and reports whether the store holds it.
 func (h *Holder) settle(ctx context.Context, c tiering.Claim) (bool, error) {
-	if c.Objection && h.May() != nil { // its maker may have come too late
+	if c.Objection && h.May() != nil { // the objection may be too late
 		return false, h.yield(ctx, c)
 	}
 	there, err := h.store.Write(ctx, c)
 	switch {
 	case err != nil:
 		return false, err
-	case there.Token == Spoiled: // the store has damaged it: whose it was, nobody can tell any more
+	case there.Token == Spoiled: // its owner is unknown, so claim the next epoch
 		return false, h.claim(ctx, c, tiering.Claim{Epoch: there.Epoch + 1})
 	case there.Token != c.Token:
 		return false, h.meet(ctx, c, there)
 	}
 	if c.Objection {
-		if h.May() != nil { // too late: the other one may have been allowed to write
+		if h.May() != nil { // too late: the clone may have obtained a lease
 			return false, h.yield(ctx, c)
 		}
 		if err := h.register.Record(ctx, c, c.Stands()); err != nil {
@@ -164,14 +155,14 @@ func (h *Holder) settle(ctx context.Context, c tiering.Claim) (bool, error) {
 	return true, nil
 }
 
-// unclaimed reports whether nobody has claimed a bucket for which nothing is on record.
+// unclaimed reports whether a bucket with no recorded claim also has no stored claim.
 func (h *Holder) unclaimed(ctx context.Context, last tiering.Claim) (bool, error) {
 	first, err := h.store.Read(ctx, 1)
 	if err != nil || first.Epoch == 0 {
 		return err == nil, err
 	}
 	ours, err := h.register.Recognise(ctx, h.store)
-	if err == nil && !ours { // else the record has changed: it is known by another name
+	if err == nil && !ours { // if ours, the URL is now recorded as an alias
 		err = h.yield(ctx, last)
 	}
 	return false, err
@@ -186,14 +177,14 @@ func (h *Holder) begin(ctx context.Context, last tiering.Claim) error {
 	if h.begun = h.written > last.Epoch; !h.begun {
 		return nil
 	}
-	if h.written > 1 { // a copy that is at work has the time to object
+	if h.written > 1 { // give a running clone time to object
 		h.from = h.now().Add(h.wait)
 	}
 	h.grant(began)
 	return nil
 }
 
-// claim claims a further epoch.
+// claim records and writes c with a new token.
 func (h *Holder) claim(ctx context.Context, last, c tiering.Claim) error {
 	c.Token = token()
 	if err := h.register.Record(ctx, last, c); err != nil {
@@ -203,7 +194,7 @@ func (h *Holder) claim(ctx context.Context, last, c tiering.Claim) error {
 	return err
 }
 
-// meet deals with a claim that is not the recorded one. It may be of this cluster all the same: then the record has changed, and Record or yield finds that.
+// meet objects to an unrecorded claim if this process has a lease, and backs down otherwise. If the claim is this cluster's after all, both paths detect that last is stale.
 func (h *Holder) meet(ctx context.Context, last, other tiering.Claim) error {
 	if h.May() != nil {
 		return h.yield(ctx, last)
@@ -218,7 +209,7 @@ func (h *Holder) meet(ctx context.Context, last, other tiering.Claim) error {
 	return h.claim(ctx, last, tiering.Claim{Epoch: other.Epoch + 1, Objection: true})
 }
 
-// yield gives the bucket up if nobody of this cluster objects within a wait. If last is not what is recorded, what was met may be of this cluster itself.
+// yield relinquishes the bucket once no broker of this cluster has objected for a full period. It returns storage.ErrConflict if last is stale, because the other claim may then be this cluster's.
 func (h *Holder) yield(ctx context.Context, last tiering.Claim) error {
 	now, err := h.register.Read(ctx)
 	if err != nil {
@@ -244,7 +235,7 @@ func (h *Holder) giveUp() {
 	h.taken, h.takenAt, h.until = true, at, time.Time{}
 }
 
-// reclaimed begins anew if the record has changed since the bucket was given up.
+// reclaimed restarts the protocol if the recorded claim has changed since the bucket was relinquished.
 func (h *Holder) reclaimed() bool {
 	now := h.register.Last()
 	h.mu.Lock()
@@ -256,7 +247,7 @@ func (h *Holder) reclaimed() bool {
 	return true
 }
 
-// Reclaim makes a claim behind all others, for all processes of this cluster that have given the bucket up. If another copy is still at work it objects.
+// Reclaim records a claim after all stored ones, on behalf of all brokers of this cluster. A running clone will object.
 func (h *Holder) Reclaim(ctx context.Context) error {
 	last, err := h.register.Read(ctx)
 	if err != nil {
@@ -275,7 +266,7 @@ func (h *Holder) Reclaim(ctx context.Context) error {
 	}
 }
 
-// grant lets this process write until a look that began at a time is too old, unless it began before others had the time to object.
+// grant sets the lease to end one period after began, unless began is within the objection period.
 func (h *Holder) grant(began time.Time) {
 	if began.Before(h.from) {
 		return

@@ -240,7 +240,7 @@ func (w *world) want(t *testing.T, writers string) {
 	}
 }
 
-// TestOneCopyWrites: whatever copies of a cluster are started, set back, killed and cut off, at most one writes to the bucket at any time, and none over what it does not know.
+// Clones are started, rolled back, killed and partitioned at random. None may overwrite data it does not know about.
 func TestOneCopyWrites(t *testing.T) {
 	inv.Covers(t, "INV-T3", "INV-T7", "INV-D9")
 	wrote := map[string]int{}
@@ -286,7 +286,6 @@ func TestOneCopyWrites(t *testing.T) {
 	}
 }
 
-// TestOriginalGoesOn: a copy that is started beside a cluster at work gets nothing, and the cluster keeps its bucket.
 func TestOriginalGoesOn(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	w := newWorld(7)
@@ -318,7 +317,7 @@ func TestOriginalGoesOn(t *testing.T) {
 	w.want(t, "A")
 }
 
-// TestSetBack: a cluster that was set back to an earlier state does not write over what it did before; one that is started again goes on.
+// A plain restart keeps the bucket.
 func TestSetBack(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	w := newWorld(8)

@@ -10,31 +10,31 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// Patience is how long another copy of this cluster has to object before a broker writes to a bucket.
+// Patience is how long a clone has to object before a broker writes to a bucket.
 const Patience = 10 * time.Second
 
-// Help is what somebody can do whose cluster is not the only one of its name any more.
-const Help = "if that copy is gone for good: malachi tiering reclaim; else give this cluster another bucket or prefix, and what it has in this one stays readable; " +
-	"if its bucket was moved here: malachi tiering move"
+// Help explains how to resolve ErrTaken.
+const Help = "if the clone is permanently stopped, run `malachi tiering reclaim`; otherwise give this cluster another bucket or prefix (existing objects stay readable); " +
+	"if the bucket was moved here, run `malachi tiering move`"
 
-// Taken is ErrTaken for people, as a storage.ErrConflict.
+// Taken returns ErrTaken with Help, as a storage.ErrConflict.
 func Taken(url string) error {
 	return fmt.Errorf("bucket %s: %w: %s: %w", url, ErrTaken, Help, storage.ErrConflict)
 }
 
-// ControlPlane is the metadata of a cluster, as far as it has claims.
+// ControlPlane is the metadata interface for claims.
 type ControlPlane interface {
-	// CachedState is what was last applied here of what is cluster-wide.
+	// CachedState returns the possibly stale cluster state.
 	CachedState() *root.State
-	// ReadState is State as of everything that was decided before the call.
+	// ReadState is a linearizable read of the cluster state.
 	ReadState(context.Context) (*root.State, error)
-	// ClaimBucket records a claim on a bucket in the place of the last one.
+	// ClaimBucket replaces a bucket's claim by compare-and-set.
 	ClaimBucket(ctx context.Context, url string, last, next tiering.Claim) error
-	// SameBucket records that a URL means the bucket of another one, in other words.
+	// SameBucket records url as an alias of as.
 	SameBucket(ctx context.Context, url, as string) error
 }
 
-// OnRecord is the register of the claims on one bucket that is the metadata of the cluster.
+// OnRecord returns a Register for one bucket, backed by the cluster metadata.
 func OnRecord(cp ControlPlane, url string) Register { return onRecord{cp, url} }
 
 type onRecord struct {
@@ -59,7 +59,7 @@ func (r onRecord) Record(ctx context.Context, last, next tiering.Claim) error {
 	return r.cp.ClaimBucket(ctx, r.url, last, next)
 }
 
-// Recognise implements Register: a URL may say the same in other words, or name a copy.
+// Recognise implements Register. The URL may be an alias or a copy of a known bucket.
 func (r onRecord) Recognise(ctx context.Context, there Store) (bool, error) {
 	st, err := r.cp.ReadState(ctx)
 	if err != nil {

@@ -16,10 +16,10 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// ownerNote is what a person finds beside a cluster's objects.
+// ownerNote is the content of the OWNER object, a notice for people who browse the bucket.
 const ownerNote = "Malachi, cluster %s. What lies in this folder is its records: nothing here may be changed or removed by hand, or by a lifecycle rule.\n"
 
-// brokersOf are the RPC addresses at which the brokers of this cluster are found, after a restart, too.
+// brokersOf returns the brokers' RPC addresses, omitting this broker's if it is ephemeral.
 func (s *Service) brokersOf(st *root.State) (out []string) {
 	for _, b := range st.Brokers {
 		if a := b.Addresses["rpc"]; a != "" && (b.ID != s.topics.Self || !s.cfg.PassingAddress) && !slices.Contains(out, a) {
@@ -32,7 +32,7 @@ func (s *Service) brokersOf(st *root.State) (out []string) {
 
 func (s *Service) leadsCluster() bool { return s.topics.Bucket != "" && s.topics.LeadsCluster() }
 
-// settleCluster writes what is cluster-wide into the broker's own bucket, if it has changed. The broker that leads the first vnode does it.
+// settleCluster writes the cluster manifest and broker list to the default bucket if they changed. Only the leader of the first metadata shard does so.
 func (s *Service) settleCluster(ctx context.Context) error {
 	st := s.topics.CachedState()
 	last, done := s.settler.cluster, written{version: st.PolicyVersion, to: st.Place(s.topics.Bucket), at: time.Now()}
@@ -62,9 +62,9 @@ func (s *Service) settleCluster(ctx context.Context) error {
 	return nil
 }
 
-// recordBrokers tells in a bucket where the brokers of this cluster are found, and returns what it has written.
+// recordBrokers writes the brokers' addresses to a bucket and returns them.
 func (s *Service) recordBrokers(ctx context.Context, b *buckets.Bucket) ([]string, error) {
-	st, err := s.deps.ControlPlane.ReadState(ctx) // the object is replaced: who leads no more must not do that with what it remembers
+	st, err := s.deps.ControlPlane.ReadState(ctx) // the object is overwritten, so a deposed leader must not use cached state
 	if err != nil {
 		return nil, err
 	}
@@ -80,7 +80,7 @@ func (s *Service) putCluster(ctx context.Context, b *buckets.Bucket, st *root.St
 	return manifest.Write(ctx, b, clusterManifest(s.buckets.Cluster, st))
 }
 
-// clusterManifest is what is cluster-wide in the words of manifests.
+// clusterManifest converts the cluster state to its manifest form.
 func clusterManifest(cluster storage.ClusterID, st *root.State) *manifest.Cluster {
 	m := &manifest.Cluster{Cluster: cluster, Version: st.PolicyVersion, Level: st.Level}
 	for _, p := range st.Policies {
@@ -94,7 +94,7 @@ func clusterManifest(cluster storage.ClusterID, st *root.State) *manifest.Cluste
 	return m
 }
 
-// WriteCluster writes what is cluster-wide, such as policies, into the broker's own bucket.
+// WriteCluster writes the cluster manifest, which holds the policies, to the default bucket.
 func (s *Service) WriteCluster(ctx context.Context) error {
 	st, err := s.deps.ControlPlane.ReadState(ctx)
 	if err != nil {

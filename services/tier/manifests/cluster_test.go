@@ -8,7 +8,6 @@ import (
 	"github.com/malachilog/malachi/services/tier/topics"
 )
 
-// TestPassingAddressIsNotTold: an address that the next start of this broker does not have is no place to look for it.
 func TestPassingAddressIsNotTold(t *testing.T) {
 	s := New(Config{PassingAddress: true}, Deps{Topics: &topics.View{Self: 1}})
 	st := &root.State{Brokers: []root.Broker{{ID: 1, Addresses: map[string]string{"rpc": "10.0.0.2:5042"}}, {ID: 2, Addresses: map[string]string{"rpc": "10.0.0.1:4042"}}}}

@@ -14,9 +14,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// Explain returns nil once a manifest is durable in a bucket from which a restore learns what an object of a segment is: until then nothing of it may be stored there.
-// What else an object needs to be brought back stands in itself, unless a part of the segment was given up. Whoever uploads sees to it, so that it waits for no other
-// broker; mostly the topic's leader has done so long before.
+// Explain makes sure that b has a manifest with seg's range, and with its loss if it has one. A restore needs it to interpret the object, so it must precede the upload. The topic's coordinator has usually written it already; the uploader calls this to avoid depending on another broker.
 func (s *Service) Explain(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment) error {
 	if seg.Loss() == nil && b.Explained.Has(seg.ID.Range) {
 		return nil
@@ -26,19 +24,19 @@ func (s *Service) Explain(ctx context.Context, b *buckets.Bucket, t *metadata.To
 		return err
 	}
 	if now.Range(seg.ID.Range) == nil {
-		return fmt.Errorf("manifest of topic %s: the name is another topic's now: %w", t.Name, storage.ErrTopicNotFound)
+		return fmt.Errorf("manifest of topic %s: the topic was deleted and recreated: %w", t.Name, storage.ErrTopicNotFound)
 	}
 	err = s.writeTo(ctx, b, now)
 	if errors.Is(err, storage.ErrNewerFormat) {
-		return nil // a newer build has written this very state
+		return nil // a newer build has written this version
 	}
-	if err != nil { // whatever it is, it is no fault of the copy, and no other upload's success
-		return fmt.Errorf("its topic has no manifest that names it: %w: %s", storage.ErrUnavailable, err.Error())
+	if err != nil { // not wrapped, so the caller cannot mistake it for a corrupt replica or a superseded upload
+		return fmt.Errorf("cannot write the topic's manifest: %w: %s", storage.ErrUnavailable, err.Error())
 	}
 	return nil
 }
 
-// writeTo writes the manifest of a topic, which was read behind everything that was decided before, into a bucket.
+// writeTo writes t's manifest to b. t must come from a linearizable read.
 func (s *Service) writeTo(ctx context.Context, b *buckets.Bucket, t *metadata.Topic) error {
 	m := Of(s.buckets.Cluster, t)
 	if !slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool { return b.Explained.Has(r.ID) }) {
@@ -60,8 +58,7 @@ func (s *Service) writeTo(ctx context.Context, b *buckets.Bucket, t *metadata.To
 	return err
 }
 
-// overruled gives a bucket up that has a manifest of a version which the topic does not have yet: this cluster was set back to an earlier state. Restores believe the highest
-// version, so that nothing written from now on would count. Claims alone do not show it if no broker had started since.
+// overruled relinquishes a bucket whose manifest version is ahead of the topic's, which means that the cluster was rolled back. Restores use the highest version, so they would ignore new manifests. Claims miss this case if no broker restarted after the snapshot.
 func (s *Service) overruled(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, version uint64) error {
 	if version <= t.MetaVersion {
 		return nil
@@ -71,12 +68,11 @@ func (s *Service) overruled(ctx context.Context, b *buckets.Bucket, t *metadata.
 		return err
 	}
 	b.GiveUp()
-	s.log.ErrorContext(ctx, "nothing is written to the bucket any more", "bucket", b.URL, "topic", t.Name, "version", now.MetaVersion, "there", version, "reason", claim.ErrTaken, "what_to_do", claim.Help)
+	s.log.ErrorContext(ctx, "stopped writing to the bucket", "bucket", b.URL, "topic", t.Name, "version", now.MetaVersion, "there", version, "reason", claim.ErrTaken, "what_to_do", claim.Help)
 	return claim.Taken(b.URL)
 }
 
-// Contradicted gives a bucket up again in which another copy of this cluster has written later states of its topics than this one has: the next manifest of one would find
-// that out, and a person who has taken the bucket back is to know at once. Errors: storage.ErrConflict, storage.ErrUnavailable.
+// Contradicted relinquishes a bucket if any topic has a newer manifest there than in this cluster. It lets a reclaim fail immediately instead of at the next manifest write. Errors: storage.ErrConflict, storage.ErrUnavailable.
 func (s *Service) Contradicted(ctx context.Context, b *buckets.Bucket) error {
 	there := map[storage.TopicUID]uint64{}
 	err := objectstore.Each(ctx, b, manifest.Prefix(s.buckets.Cluster), func(o objectstore.Info) error {
@@ -94,7 +90,7 @@ func (s *Service) Contradicted(ctx context.Context, b *buckets.Bucket) error {
 			continue
 		}
 		if err := s.overruled(ctx, b, t, version); errors.Is(err, claim.ErrTaken) {
-			return fmt.Errorf("topic %s has a later state in %s than in this cluster, so the bucket stays the other copy's: %w", t.Name, b.URL, err)
+			return fmt.Errorf("topic %s has newer metadata in %s than in this cluster, so the bucket cannot be reclaimed: %w", t.Name, b.URL, err)
 		} else if err != nil && !errors.Is(err, storage.ErrTopicNotFound) {
 			return err
 		}

@@ -19,25 +19,25 @@ import (
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 
-// groupsEvery is about the least time between two records of where a topic's consumer groups stand. Each costs a request of the bucket, for each topic that is read.
+// groupsEvery is the minimum time between backups of a topic's consumer groups. Each backup costs a request per consumed topic.
 const groupsEvery = 30 * time.Second
 
-// groupsLook is how often it is looked whether they have moved.
+// groupsLook is how often consumer groups are checked for changes.
 const groupsLook = 5 * time.Second
 
-// keepGroups is how many of those records stay, for whoever reads one now, and in case the newest is damaged.
+// keepGroups is the number of backups kept, for concurrent readers and in case the latest is corrupt.
 const keepGroups = 2
 
-// places is the newest record of a topic's groups that this broker knows to be in a bucket.
+// places is the latest known backup of a topic's consumer groups.
 type places struct {
 	to      root.Place
-	version uint64 // 0: there is none, and no group
+	version uint64 // 0 if there is no backup and no group
 	at      time.Time
 	groups  []controlplane.NamedGroup // as they were then, by name
-	changed bool                      // since
+	changed bool                      // since the backup
 }
 
-// tells reports whether a record says where a group stands.
+// tells reports whether the backup has g's current position.
 func (p *places) tells(g controlplane.NamedGroup) bool {
 	i, there := slices.BinarySearchFunc(p.groups, g.Name, func(old controlplane.NamedGroup, name string) int { return strings.Compare(old.Name, name) })
 	if !there {
@@ -48,7 +48,7 @@ func (p *places) tells(g controlplane.NamedGroup) bool {
 		slices.EqualFunc(old.Positions, g.Positions, func(a, b group.Position) bool { return a.Position == b.Position })
 }
 
-// lookAtGroups has the topics settled whose groups stand elsewhere than their bucket says.
+// lookAtGroups queues the topics whose consumer groups differ from their backup.
 func (s *Service) lookAtGroups(ctx context.Context, running *sync.WaitGroup) {
 	u := &s.settler
 	if since := time.Since(u.looked); since >= 0 && since < groupsLook {
@@ -87,7 +87,7 @@ func (s *Service) lookAtGroups(ctx context.Context, running *sync.WaitGroup) {
 	}
 }
 
-// settleGroups records where the groups of a topic stand in the bucket of its policy, if that has changed and the last record is old enough.
+// settleGroups backs up a topic's consumer groups to its policy's bucket, if they changed and a backup is due.
 func (s *Service) settleGroups(ctx context.Context, t *metadata.Topic) error {
 	p := s.topics.Policy(t)
 	if !p.Tiering || s.buckets.Lost(p.Bucket) {
@@ -114,7 +114,7 @@ func (s *Service) settleGroups(ctx context.Context, t *metadata.Topic) error {
 	return err
 }
 
-// putGroups writes where the groups of a topic stand, as of everything that was decided before. last is the version that this broker has written before, or 0.
+// putGroups backs up a topic's consumer groups from a linearizable read. last is the version that this broker wrote before, or 0.
 func (s *Service) putGroups(ctx context.Context, to root.Place, t *metadata.Topic, last uint64) (version uint64, groups []controlplane.NamedGroup, err error) {
 	b, err := s.buckets.Get(ctx, to.URL)
 	if err != nil {
@@ -124,31 +124,31 @@ func (s *Service) putGroups(ctx context.Context, to root.Place, t *metadata.Topi
 		groups, out, err = s.places(ctx, t)
 		return out, err
 	}
-	for range 3 { // who leads, and who flushes, may write at once
+	for range 3 { // the coordinator and a flush may write concurrently
 		version, err = manifest.WriteGroups(ctx, b, s.buckets.Cluster, t.UID, last, read)
 		if last = 0; !errors.Is(err, storage.ErrConflict) {
 			break
 		}
 	}
 	if err != nil {
-		return 0, nil, fmt.Errorf("record consumer groups: %w", err)
+		return 0, nil, fmt.Errorf("back up consumer groups: %w", err)
 	}
 	s.dropGroups(ctx, b, t.UID, version)
 	return version, groups, nil
 }
 
-// dropGroups deletes the record that enough others have followed. The sweep finds what this leaves behind.
+// dropGroups deletes the backup keepGroups versions back. The sweep removes any leftovers.
 func (s *Service) dropGroups(ctx context.Context, b *buckets.Bucket, topic storage.TopicUID, version uint64) {
 	if version <= keepGroups || s.topics.Clock() != "" {
 		return
 	}
 	old := manifest.Ref{Cluster: s.buckets.Cluster, Topic: topic, Version: version - keepGroups, Groups: true}
 	if err := errors.Join(b.Delete(ctx, []string{old.Key()})...); err != nil {
-		s.log.DebugContext(ctx, "an old record of consumer groups was not deleted", "object", old.Key(), "error", err)
+		s.log.DebugContext(ctx, "failed to delete an old consumer group backup", "object", old.Key(), "error", err)
 	}
 }
 
-// places reads where the groups of a topic stand.
+// places reads a topic's consumer groups and converts them to manifest form.
 func (s *Service) places(ctx context.Context, t *metadata.Topic) (groups []controlplane.NamedGroup, out []manifest.GroupPlace, err error) {
 	groups, _, err = s.deps.ControlPlane.ReadGroups(ctx, t.Name, "", "", math.MaxInt)
 	if err != nil {
@@ -156,7 +156,7 @@ func (s *Service) places(ctx context.Context, t *metadata.Topic) (groups []contr
 	}
 	for _, g := range groups {
 		if g.Topic.UID != t.UID {
-			return nil, nil, fmt.Errorf("the name %s is another topic's now: %w", t.Name, storage.ErrTopicNotFound)
+			return nil, nil, fmt.Errorf("topic %s was deleted and recreated: %w", t.Name, storage.ErrTopicNotFound)
 		}
 		out = append(out, PlaceOf(g.Name, g.Group))
 	}

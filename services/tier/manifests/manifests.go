@@ -1,12 +1,10 @@
-// Package manifests tells the buckets of a cluster what its topics are, so that a restore knows what it finds there. The leader of a topic writes its manifest after changes. An uploader
-// writes one if it knows of none that names the range: so nothing of a range is in a bucket before a manifest explains it.
+// Package manifests backs up a cluster's metadata to its buckets, so that a restore can interpret the objects there. A topic's coordinator writes its manifest after changes. An uploader also writes one unless it knows of one with the segment's range, so no object precedes its manifest.
 //
-// Where consumer groups stand is recorded beside that, in the bucket of their topic's policy only, while they move on: a restore from elsewhere brings them back further behind.
+// Consumer group positions are backed up only to the bucket of the topic's policy. A restore from another bucket yields older positions.
 //
-// A bucket that a topic has left is told what becomes of the topic, too: a restore may begin there. A manifest of a later version than the topic's own says that this cluster was set back,
-// and the bucket is given up.
+// Buckets that a topic used before also receive its manifests, because a restore may start from them. A manifest that is newer than the topic's metadata means that the cluster was rolled back, and the bucket is relinquished.
 //
-// Run owns the goroutines. No mutex is held over I/O. What it remembers is lost in a crash, and costs a manifest that is written again.
+// Run owns the goroutines. No mutex is held during I/O. After a crash, manifests are written again.
 package manifests
 
 import (
@@ -24,18 +22,18 @@ import (
 
 // Config of a Service.
 type Config struct {
-	// PassingAddress: this broker's RPC address is another one after a restart, so that nobody is to look for it there.
+	// PassingAddress is set if the broker's RPC address changes on restart and must not be published.
 	PassingAddress bool
-	// Again is when one is written again though nothing has changed: the store may have lost it.
+	// Again is the interval for rewriting unchanged manifests, in case the store has lost them.
 	Again time.Duration
 }
 
-// ControlPlane reads behind everything that was decided before the call: a leader that was deposed must not give a version another content.
+// ControlPlane provides linearizable reads, so that a deposed leader cannot write different content under the same version.
 type ControlPlane interface {
 	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	ReadState(context.Context) (*root.State, error)
 	ReadGroups(ctx context.Context, topic, prefix, after string, limit int) (groups []controlplane.NamedGroup, more bool, err error)
-	// CachedGroups are those of a vnode as they were last applied here.
+	// CachedGroups iterates over a metadata shard's consumer groups, which may be stale.
 	CachedGroups(vnode uint32, yield func(controlplane.NamedGroup) bool)
 }
 
@@ -44,12 +42,12 @@ type Deps struct {
 	Topics       *topics.View
 	Buckets      *buckets.Buckets
 	ControlPlane ControlPlane
-	// Told is called when the buckets of a topic have its manifests. start is where a range starts by the manifest in a bucket; 0: none is known.
+	// Told is called after a topic's manifests are synced. start returns a range's start offset according to a bucket's manifest, or 0 if unknown.
 	Told   func(ctx context.Context, t *metadata.Topic, start func(bucket string, r storage.RangeID) storage.Offset) error
 	Logger *slog.Logger
 }
 
-// Service writes the manifests that are this broker's to write.
+// Service writes the manifests that this broker is responsible for.
 type Service struct {
 	cfg     Config
 	deps    Deps

@@ -6,7 +6,7 @@ import (
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 
-// Of is a topic's state in the words of manifests.
+// Of converts a topic's metadata to its manifest form.
 func Of(cluster storage.ClusterID, t *metadata.Topic) *manifest.Topic {
 	m := &manifest.Topic{
 		Cluster: cluster, UID: t.UID, Name: t.Name, MetaVersion: t.MetaVersion, State: manifest.TopicActive, CreateTime: t.CreateTime, Labels: t.Labels,

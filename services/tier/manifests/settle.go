@@ -12,24 +12,23 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// settleMost is how many topics are settled at a time whose policies name the same bucket.
+// settleMost is the number of topics synced concurrently per bucket.
 const settleMost = 8
 
-// settler sees to it that buckets have what topics are like, and no more: it writes their manifests and removes the objects that the record condemns. A bucket that does not
-// answer holds up its own topics, and neither those of others nor retention, which is decided elsewhere.
+// settler schedules manifest writes and the deletions that follow them. Each bucket has its own queue, so an outage blocks neither other buckets nor retention.
 type settler struct {
 	mu      sync.Mutex
 	queues  map[root.Place]*queue
-	topics  map[storage.TopicUID]*settling              // those in a queue, or at work on
-	written map[storage.TopicUID]map[root.Place]written // the newest manifests; who settles a topic alone uses the inner map
+	topics  map[storage.TopicUID]*settling              // queued or running
+	written map[storage.TopicUID]map[root.Place]written // latest manifests; the topic's worker owns the inner map
 	groups  map[storage.TopicUID]*places                // of the topics that this broker leads
-	told    time.Time                                   // when it was last said that something could not be done
+	told    time.Time
 
-	looked time.Time // at the groups; Run alone uses it
+	looked time.Time // owned by Run
 
-	// Who settles the cluster's own manifest alone uses these.
+	// Owned by the worker that syncs the cluster manifest.
 	cluster written
-	brokers []string // as they were recorded with it
+	brokers []string // last written addresses
 }
 
 type queue struct {
@@ -38,14 +37,14 @@ type queue struct {
 }
 
 type settling struct {
-	now   bool // somebody is at it
-	again bool // it has changed since
+	now   bool
+	again bool // changed while running
 }
 
-// theCluster stands among topics for what is cluster-wide.
+// theCluster is the queue key for the cluster manifest.
 var theCluster storage.TopicUID
 
-// Run settles the topics whose metadata this broker leads, and what is cluster-wide, until ctx ends.
+// Run syncs the manifests that this broker is responsible for until ctx is done.
 func (s *Service) Run(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
@@ -63,7 +62,7 @@ func (s *Service) Run(ctx context.Context) {
 	}, nil)
 }
 
-// settleSoon puts a topic into the queue of its bucket, unless it is there.
+// settleSoon adds a topic to its bucket's queue, unless it is already queued.
 func (s *Service) settleSoon(ctx context.Context, uid storage.TopicUID, at root.Place, running *sync.WaitGroup) {
 	u := &s.settler
 	u.mu.Lock()
@@ -84,7 +83,7 @@ func (s *Service) settleSoon(ctx context.Context, uid storage.TopicUID, at root.
 	}
 }
 
-// settleAll settles topics of one queue until it is empty.
+// settleAll syncs the topics in q until it is empty.
 func (s *Service) settleAll(ctx context.Context, at root.Place, q *queue) {
 	for u := &s.settler; ; {
 		u.mu.Lock()
@@ -115,12 +114,12 @@ func (s *Service) settleAll(ctx context.Context, at root.Place, q *queue) {
 		}
 		u.mu.Unlock()
 		if tell {
-			s.log.Log(ctx, s.buckets.Level(), "a bucket does not have what it should yet", "topic", name, "error", err)
+			s.log.Log(ctx, s.buckets.Level(), "failed to sync metadata to a bucket", "topic", name, "error", err)
 		}
 	}
 }
 
-// settle does what is due for one topic, and stops at the first failure: it is looked at again.
+// settle syncs one topic, or the cluster manifest for clusterKey. A later scan retries failures.
 func (s *Service) settle(ctx context.Context, uid storage.TopicUID) (name string, err error) {
 	if uid == theCluster {
 		return "policies", s.settleCluster(ctx)
@@ -137,7 +136,7 @@ func (s *Service) settle(ctx context.Context, uid storage.TopicUID) (name string
 	return t.Name, errors.Join(err, s.deps.Told(ctx, t, func(bucket string, r storage.RangeID) storage.Offset { return known[s.topics.Place(bucket)].starts[r] }))
 }
 
-// of are the manifests of a topic that are known to be in buckets.
+// of returns the latest known manifest of a topic in each bucket.
 func (u *settler) of(uid storage.TopicUID) map[root.Place]written {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -147,7 +146,7 @@ func (u *settler) of(uid storage.TopicUID) map[root.Place]written {
 	return u.written[uid]
 }
 
-// forget is for a topic that another broker leads: that one may write newer manifests.
+// forget drops a topic's cached state, because its new coordinator may write newer manifests.
 func (u *settler) forget(uid storage.TopicUID) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -155,7 +154,7 @@ func (u *settler) forget(uid storage.TopicUID) {
 	delete(u.groups, uid)
 }
 
-// startsOf are the starts of a topic's ranges, as a manifest tells them.
+// startsOf returns the start offset of each range.
 func startsOf(t *metadata.Topic) map[storage.RangeID]storage.Offset {
 	out := make(map[storage.RangeID]storage.Offset, len(t.Ranges()))
 	for _, r := range t.Ranges() {

@@ -16,18 +16,16 @@ import (
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 
-// written is the newest manifest that this broker knows to be in a bucket.
+// written describes the latest manifest known to be in a bucket.
 type written struct {
 	version uint64
 	at      time.Time
-	starts  map[storage.RangeID]storage.Offset // of the topic's ranges, as it tells them
+	starts  map[storage.RangeID]storage.Offset // range start offsets in the manifest
 	to      root.Place                         // of the cluster's manifest
 	none    bool                               // the bucket was asked and has none
 }
 
-// settleTopic writes a topic's state into every bucket that knows the topic, where it has changed since and the last one is old enough. A restore may begin with
-// any of them, and is to find there what was deleted since. It is written behind a read of the metadata that nobody can have overtaken, so that a deposed leader cannot
-// give a version another content. Only a failure of the policy's bucket is an error; the others are tried again with the next look.
+// settleTopic writes a topic's manifest to each current and former bucket where it is due. A restore may start from any of them and must see later deletions. The content comes from a linearizable read. Only a failure of the policy's bucket is returned; the next scan retries the others.
 func (s *Service) settleTopic(ctx context.Context, t *metadata.Topic, known map[root.Place]written) error {
 	now, own := time.Now(), s.topics.Place(s.topics.Policy(t).Bucket)
 	first := ""
@@ -39,7 +37,7 @@ func (s *Service) settleTopic(ctx context.Context, t *metadata.Topic, known map[
 	defer cancel()
 	left, err := s.mentioned(hasty, t, all, known)
 	if err != nil {
-		s.log.DebugContext(ctx, "a bucket cannot be asked whether it knows a topic", "topic", t.Name, "error", err)
+		s.log.DebugContext(ctx, "failed to check a bucket for a topic's manifests", "topic", t.Name, "error", err)
 	}
 	var due []root.Place // the policy's first
 	for _, at := range append(all, left...) {
@@ -77,31 +75,31 @@ func (s *Service) settleTopic(ctx context.Context, t *metadata.Topic, known map[
 	hasty, cancel = context.WithTimeout(ctx, leftPatience)
 	defer cancel()
 	if lerr := note(due, s.tell(hasty, due, latest)); lerr != nil {
-		s.log.DebugContext(ctx, "a bucket that a topic has left does not have its newest state yet", "topic", t.Name, "error", lerr)
+		s.log.DebugContext(ctx, "failed to update a topic's manifest in a former bucket", "topic", t.Name, "error", lerr)
 	}
 	return err
 }
 
-// leftPatience is how long a topic waits for a bucket that it has left. One that has not answered is left alone for a while.
+// leftPatience limits the wait for a bucket that the topic no longer uses. Failures trigger a backoff.
 const leftPatience = 30 * time.Second
 
-var errLeftAlone = fmt.Errorf("the bucket has not answered a moment ago: %w", storage.ErrUnavailable)
+var errLeftAlone = fmt.Errorf("the bucket was recently unreachable: %w", storage.ErrUnavailable)
 
 // manifestEvery is the least time between two manifests of a topic.
 const manifestEvery = time.Minute
 
-// stands reports whether a manifest need not be written now. The store may have lost it: it is written again now and then, which changes nothing if it is there.
+// stands reports whether writing the manifest can be skipped for now. Unchanged manifests are rewritten periodically, which is idempotent, in case the store has lost them.
 func (w written) stands(version uint64, now time.Time, again time.Duration) bool {
 	since := now.Sub(w.at)
 	return w.version > 0 && since >= 0 && (version == w.version && since < again || since < manifestEvery)
 }
 
-// homes are the places of the buckets in which a topic's manifests belong by its record: the first, if there is one, and those that hold objects of it.
+// homes returns the locations of first, if set, and of the buckets that hold the topic's objects.
 func (s *Service) homes(t *metadata.Topic, first string) (out []root.Place) {
 	last := ""
 	add := func(url string) {
 		if url == last {
-			return // mostly
+			return // the common case
 		}
 		if last = url; !slices.Contains(out, s.topics.Place(url)) {
 			out = append(out, s.topics.Place(url))
@@ -109,15 +107,14 @@ func (s *Service) homes(t *metadata.Topic, first string) (out []root.Place) {
 	}
 	add(first)
 	for seg := range topics.Closed(t) {
-		if seg.Object != nil && seg.Object.Origin == nil { // others' are only read
+		if seg.Object != nil && seg.Object.Origin == nil { // restore sources are read-only
 			add(seg.Object.Bucket)
 		}
 	}
 	return out
 }
 
-// mentioned are the places of other buckets of this cluster that have manifests of a topic: what it had there is gone, and its policy names another. What they answer is kept
-// in known. The error is that of those that could not be asked.
+// mentioned returns the cluster's other buckets that still have manifests of the topic, caching the results in known. The error covers the buckets that could not be checked.
 func (s *Service) mentioned(ctx context.Context, t *metadata.Topic, homes []root.Place, known map[root.Place]written) (out []root.Place, err error) {
 	for _, c := range s.topics.CachedState().Buckets {
 		at := s.topics.Place(c.URL)
@@ -145,7 +142,7 @@ func (s *Service) mentioned(ctx context.Context, t *metadata.Topic, homes []root
 func (s *Service) mentions(ctx context.Context, at root.Place, uid storage.TopicUID) (bool, error) {
 	b, err := s.buckets.Get(ctx, at.URL)
 	if err == nil {
-		err = b.Wait(ctx) // one that does not answer is not asked
+		err = b.Wait(ctx) // skip unreachable buckets
 	}
 	if errors.Is(err, claim.ErrTaken) {
 		return false, nil
@@ -161,7 +158,7 @@ func (s *Service) mentions(ctx context.Context, at root.Place, uid storage.Topic
 	return len(versions) > 0, err
 }
 
-// answers is nil if a bucket that a topic has left can be asked now, as far as is known.
+// answers returns nil if a former bucket is writable and not in backoff.
 func (s *Service) answers(ctx context.Context, at root.Place) error {
 	b, err := s.buckets.Get(ctx, at.URL)
 	if err != nil {
@@ -173,20 +170,19 @@ func (s *Service) answers(ctx context.Context, at root.Place) error {
 	return b.May()
 }
 
-// latest is a topic as of everything that was decided before the call.
+// latest is a linearizable read of the topic with the given name and UID.
 func (s *Service) latest(ctx context.Context, name string, uid storage.TopicUID) (*metadata.Topic, error) {
 	t, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 	if err != nil {
 		return nil, err
 	}
 	if t.UID != uid {
-		return nil, fmt.Errorf("manifest of topic %s: the name is another topic's now: %w", name, storage.ErrTopicNotFound)
+		return nil, fmt.Errorf("manifest of topic %s: the topic was deleted and recreated: %w", name, storage.ErrTopicNotFound)
 	}
 	return t, nil
 }
 
-// tell writes a topic's state into buckets, into all at once: one that does not answer keeps no other from it. The errors are in their order. Those that another copy of this
-// cluster has are left alone.
+// tell writes a topic's manifest to the buckets concurrently and returns one error for each. It skips buckets that a clone owns.
 func (s *Service) tell(ctx context.Context, all []root.Place, t *metadata.Topic) []error {
 	errs := make([]error, len(all))
 	var running sync.WaitGroup
@@ -207,8 +203,7 @@ func (s *Service) putAt(ctx context.Context, at root.Place, t *metadata.Topic) e
 	return s.writeTo(ctx, b, t)
 }
 
-// WriteTopic writes the present state of a topic, and where its consumer groups stand, into its bucket and returns its version. Errors: storage.ErrTopicNotFound, storage.ErrUnavailable,
-// or those of manifest.Write.
+// WriteTopic writes a topic's manifest and consumer group backup to its bucket, and returns the manifest's version. Errors: storage.ErrTopicNotFound, storage.ErrUnavailable, or those of manifest.Write.
 func (s *Service) WriteTopic(ctx context.Context, name string, uid storage.TopicUID) (uint64, error) {
 	t, err := s.latest(ctx, name, uid)
 	if err != nil {
@@ -222,12 +217,12 @@ func (s *Service) WriteTopic(ctx context.Context, name string, uid storage.Topic
 	return t.MetaVersion, err
 }
 
-// FarewellMost is how long the removal of a deleted topic waits for a bucket that does not answer. After that the sweep tells it what it has missed.
+// FarewellMost is how long a topic's removal waits for an unreachable bucket. After that, the sweep writes the tombstone.
 const FarewellMost = 10 * time.Minute
 
-// Farewell writes the last manifest of a topic that is being deleted into every bucket that knows it: a restore finds there that it is to stay so. Without a bucket it does nothing.
+// Farewell writes a deleted topic's final manifest to every bucket that has its objects or manifests, so that a restore does not revive it.
 func (s *Service) Farewell(ctx context.Context, t *metadata.Topic) error {
-	all := s.homes(t, "") // a bucket that its policy names only now knows nothing of it
+	all := s.homes(t, "") // the policy's bucket may never have held the topic
 	errs := s.tell(ctx, all, t)
 	left, err := s.mentioned(ctx, t, all, map[root.Place]written{})
 	err = errors.Join(append(append(errs, err), s.tell(ctx, left, t)...)...)
@@ -235,6 +230,6 @@ func (s *Service) Farewell(ctx context.Context, t *metadata.Topic) error {
 	if err == nil || ctx.Err() != nil || since >= 0 && since < FarewellMost {
 		return err
 	}
-	s.log.WarnContext(ctx, "a bucket does not answer and is not told yet that a topic was deleted: a restore from there would bring it back", "topic", t.Name, "uid", t.UID.String(), "error", err)
+	s.log.WarnContext(ctx, "failed to record a topic's deletion in a bucket; a restore from that bucket would revive the topic", "topic", t.Name, "uid", t.UID.String(), "error", err)
 	return nil
 }

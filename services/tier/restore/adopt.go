@@ -10,15 +10,15 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Adopted tells how far an adoption is.
+// Adopted is the progress of Adopt.
 type Adopted struct {
 	Segments, Left int
 	Bytes          uint64
 }
 
-var errPaused = fmt.Errorf("nothing is copied while tiering is paused: malachi tiering resume: %w", storage.ErrConflict)
+var errPaused = fmt.Errorf("cannot copy objects while tiering is paused: run `malachi tiering resume`: %w", storage.ErrConflict)
 
-// needsSource reports whether a segment is still read from the source of its restore: whoever is told that it was copied may delete that.
+// needsSource reports whether a segment still depends on its restore source. It must not be reported as copied then, or the operator might delete the source.
 func (s *Service) needsSource(was *metadata.Segment) bool {
 	t := s.topics.Active(was.ID.Range.Topic)
 	if t == nil {
@@ -28,9 +28,7 @@ func (s *Service) needsSource(was *metadata.Segment) bool {
 	return seg != nil && seg.Object != nil && seg.Object.Origin != nil && seg.DeleteTime() == 0
 }
 
-// Adopt copies the objects of a restored topic into this cluster's bucket, under its own names, so that it needs its source no more. What was copied stays when
-// it is broken off. One whose object is damaged or gone keeps no other from being copied. Errors: storage.ErrTopicNotFound, storage.ErrInvalid (there is no
-// bucket to copy to), storage.ErrConflict (tiering is paused, or somebody else is at it), storage.ErrCorrupt (some were not copied, for that reason), storage.ErrUnavailable.
+// Adopt copies a restored topic's objects into this cluster's bucket, so that the topic no longer depends on its source. It can be resumed, and skips corrupt or missing objects. Errors: storage.ErrTopicNotFound, ErrInvalid (no destination bucket), ErrConflict (tiering is paused, or a concurrent adoption), ErrCorrupt (objects were skipped), ErrUnavailable.
 func (s *Service) Adopt(ctx context.Context, name string, told func(Adopted)) error {
 	t, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 	if err == nil {
@@ -79,7 +77,7 @@ func (s *Service) Adopt(ctx context.Context, name string, told func(Adopted)) er
 		}
 	}
 	if len(bad) > 0 {
-		return fmt.Errorf("adopt topic %s: %d of %d segments stay at their source, whose objects are damaged or gone; the first: %w", name, len(bad), len(foreign), bad[0])
+		return fmt.Errorf("adopt topic %s: %d of %d segments were not copied because their objects are corrupt or missing; the first: %w", name, len(bad), len(foreign), bad[0])
 	}
 	return nil
 }

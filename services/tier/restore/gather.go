@@ -18,25 +18,25 @@ import (
 type Source struct {
 	Bucket objectstore.Bucket
 	URL    string
-	// Open opens another bucket that a manifest names, for reading, and says under which URL.
+	// Open opens another bucket that a manifest refers to, and returns its read-only URL.
 	Open func(ctx context.Context, url string) (b objectstore.Bucket, as string, err error)
-	// WithoutUnreachable takes what lies in other buckets that do not answer for gone.
+	// WithoutUnreachable treats objects in other, unreachable buckets as missing.
 	WithoutUnreachable bool
 }
 
-// Unreachable is another bucket, which has segments of a topic and cannot be asked for them.
+// Unreachable reports that another bucket with segments of the topic cannot be accessed.
 type Unreachable struct {
 	Bucket string
 	Err    error
 }
 
-// Error names the kind of fault only: what a driver says of a connection fills a page.
+// Error includes only the kind of failure, because drivers' connection errors are very long.
 func (e *Unreachable) Error() string {
 	why := e.Err
 	if fault, ok := errors.AsType[*objectstore.Error](why); ok {
 		why = fault.Kind
 	}
-	return fmt.Sprintf("bucket %s, where some of its segments are, cannot be asked: %v", e.Bucket, why)
+	return fmt.Sprintf("bucket %s, which holds some of its segments, is not accessible: %v", e.Bucket, why)
 }
 
 // Unwrap gives the bucket's error.
@@ -44,14 +44,14 @@ func (e *Unreachable) Unwrap() error { return e.Err }
 
 // Clusters lists the clusters that have something in a bucket.
 func Clusters(ctx context.Context, b objectstore.Bucket) (out []storage.ClusterID, err error) {
-	// One request per cluster: each is asked for behind the last name that the one before can have.
+	// One request per cluster: each listing starts after the previous cluster's prefix.
 	for after := ""; ; {
 		page, err := b.List(ctx, "", after, 1)
 		if err != nil {
 			return nil, fmt.Errorf("list clusters: %w", err)
 		}
 		if len(page.Objects) == 0 && page.More {
-			return nil, objectstore.Fail("list clusters", "", objectstore.ErrUnavailable, errors.New("the store says that there is more and does not go on"))
+			return nil, objectstore.Fail("list clusters", "", objectstore.ErrUnavailable, errors.New("the store returned an empty, truncated listing"))
 		}
 		if len(page.Objects) == 0 {
 			return out, nil
@@ -64,8 +64,7 @@ func Clusters(ctx context.Context, b objectstore.Bucket) (out []storage.ClusterI
 	}
 }
 
-// Gather reads what Plan needs of a topic. What cannot be read is an error, never a hole, unless src says so. Errors: manifest.Newest's, objectstore's, or an
-// *Unreachable.
+// Gather reads a topic's input for Plan. A failed read is an error, not a hole, unless src.WithoutUnreachable is set. Errors: manifest.Newest's, objectstore's, or *Unreachable.
 func Gather(ctx context.Context, src Source, m *manifest.Topic) (Input, error) {
 	in := Input{Manifest: m, UID: m.UID, Name: m.Name, Away: map[string]bool{}}
 	here, more, err := listObjects(ctx, src, m)
@@ -119,7 +118,7 @@ func listObjects(ctx context.Context, src Source, m *manifest.Topic) (here map[s
 		}
 		found, err := read(ctx, src.Bucket, o, n)
 		if errors.Is(err, storage.ErrCorrupt) {
-			return nil // an upload that was given up, or rot: Plan finds the hole
+			return nil // an abandoned upload or corruption; Plan reports the hole
 		}
 		found.Bucket = src.URL
 		more = append(more, found)
@@ -131,18 +130,18 @@ func listObjects(ctx context.Context, src Source, m *manifest.Topic) (here map[s
 	return here, more, nil
 }
 
-// holds reports whether an object of a size has all records of a segment. It may have lost some of its footer, which they give again.
+// holds reports whether an object of this size can hold all of a segment's records. A truncated footer can be rebuilt.
 func holds(size int64, s *manifest.Segment) bool {
 	return size == int64(s.Object.Bytes) || size < int64(s.Object.Bytes) && size >= int64(s.Bytes)
 }
 
-// below reports whether a name is of something that was deleted: its range knows later segments and not this one.
+// below reports whether n names a segment that its range once had and has since deleted.
 func below(m *manifest.Topic, n tiering.Name, known map[storage.SegmentID]bool) bool {
 	r := m.Range(n.Segment.Range)
 	return r != nil && !known[n.Segment] && n.Segment.Seq < r.NextSegment
 }
 
-// locate asks by name for an object that a list did not show with its records: here, then in the bucket where it was recorded, unless that is away.
+// locate looks for an unlisted object with HEAD, first in the source and then in its recorded bucket. It returns the bucket's URL, or "" if not found.
 func locate(ctx context.Context, src Source, away map[string]bool, key string, s *manifest.Segment) (string, error) {
 	o := s.Object
 	info, err := src.Bucket.Head(ctx, key)
@@ -164,7 +163,7 @@ func locate(ctx context.Context, src Source, away map[string]bool, key string, s
 	case err == nil && holds(info.Size, s):
 		return url, nil
 	case err == nil, errors.Is(err, objectstore.ErrNotFound), errors.Is(err, objectstore.ErrNoBucket), errors.Is(err, storage.ErrInvalid):
-		return "", nil // the URL may be of another time and place
+		return "", nil // the URL may be obsolete
 	}
 	err = &Unreachable{o.Bucket, err}
 	if !src.WithoutUnreachable || ctx.Err() != nil {
@@ -174,7 +173,7 @@ func locate(ctx context.Context, src Source, away map[string]bool, key string, s
 	return "", nil
 }
 
-// read reads what an object says of itself. storage.ErrCorrupt: it is no whole segment of this name.
+// read reads an object's header and footer. It returns storage.ErrCorrupt unless the object is the complete segment n.
 func read(ctx context.Context, b objectstore.Bucket, o objectstore.Info, n tiering.Name) (Object, error) {
 	f := buckets.NewFile(ctx, b, o.Key, o.Size)
 	h, raw, err := segment.ReadHeader(f)
@@ -183,13 +182,13 @@ func read(ctx context.Context, b objectstore.Bucket, o objectstore.Info, n tieri
 	}
 	t, err := segment.ReadFooter(f, o.Size, int64(len(raw)))
 	size := o.Size
-	if errors.Is(err, storage.ErrCorrupt) { // its records may be whole: all of it is read
+	if errors.Is(err, storage.ErrCorrupt) { // the records may be intact, so scan the whole object
 		var pos int64
 		var footer []byte
 		f.ReadAhead()
 		if pos, footer, err = segment.RebuildFooter(f, o.Size, nil); err == nil {
 			t, err = segment.ParseFooter(footer, int64(len(raw)))
-			size = pos + int64(len(footer)) // a part of it may be cut off
+			size = pos + int64(len(footer)) // the stored footer may be truncated
 		}
 	}
 	if err != nil {

@@ -17,8 +17,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// TestOpenAs: an object reads like the copy that it is of, in a topic of another uid and with a header that has rotted; a known header that does not fit is not taken, and a
-// store that does not answer is no rot.
+// An object reads like its replica, also under another UID or with a corrupt header. A mismatched substitute header is rejected, and an outage is not corruption.
 func TestOpenAs(t *testing.T) {
 	id := storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{7}}, Seq: 3}
 	made := segmenttest.Build(t, id, 50, 4)
@@ -69,7 +68,6 @@ func TestOpenAs(t *testing.T) {
 	}
 }
 
-// TestShortObject: of an object that has lost its end, what is left is read, and where it ends is told.
 func TestShortObject(t *testing.T) {
 	id := storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{7}}, Seq: 3}
 	made := segmenttest.Build(t, id, 50, 400)
@@ -97,7 +95,7 @@ func TestShortObject(t *testing.T) {
 	}
 }
 
-// TestShortObjectIsFound: an object that has lost its footer, or part of it, and no record, brings its segment back, whether or not a manifest names it.
+// This holds whether or not a manifest mentions the object.
 func TestShortObjectIsFound(t *testing.T) {
 	id := storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{7}}, Seq: 3}
 	made := segmenttest.Build(t, id, 50, 4)

@@ -9,7 +9,7 @@ import (
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 
-// Object is an object of the topic that is whole, as its name, header and footer say.
+// Object describes a complete segment object, based on its key, header and footer.
 type Object struct {
 	Name  tiering.Name
 	Size  int64
@@ -41,22 +41,22 @@ func indexObjects(all []Object) map[storage.SegmentID]Object {
 // Input is what a plan is made from.
 type Input struct {
 	Manifest *manifest.Topic
-	// Have says where the object of a segment that the manifest names lies now: the URL of a bucket, or nothing if it is gone.
+	// Have returns the URL of the bucket that now holds a manifest segment's object, or "" if it is missing.
 	Have func(r storage.RangeID, s *manifest.Segment) (bucket string)
-	// Away are the buckets, by URL, that could not be asked.
+	// Away holds the URLs of the buckets that could not be accessed.
 	Away map[string]bool
-	// More are objects of segments for which the manifest names none: uploaded after it was written, or a moment before.
+	// More holds objects that the manifest does not mention, usually uploaded after it was written.
 	More []Object
-	// Timeline of the ranges that go on: random, new.
+	// Timeline is a new random timeline for the successor ranges.
 	Timeline storage.Timeline
 	// UID and Name of the restored topic. The manifest's own, or new ones.
 	UID  storage.TopicUID
 	Name string
-	// Groups are the topic's consumer groups, where they stood.
+	// Groups holds the backed-up consumer group positions.
 	Groups []manifest.GroupPlace
 }
 
-// Hole is something that does not come back.
+// Hole is a span of offsets that cannot be restored.
 type Hole struct {
 	Range storage.RangeID // of the manifest
 	From  storage.Offset
@@ -64,7 +64,7 @@ type Hole struct {
 	Why   string
 }
 
-// Topic is a topic as it can live on.
+// Topic is the restore plan for one topic.
 type Topic struct {
 	// State has ranges, segments and objects as they are to be recorded. It passes manifest.Topic's Check.
 	State    *manifest.Topic
@@ -72,7 +72,7 @@ type Topic struct {
 	Segments int
 	Offsets  uint64 // that can be read
 	Bytes    uint64 // of their objects
-	// Groups stand where they stood, in ranges of the restored topic. Some may lie beyond what comes back, or in ranges that do not.
+	// Groups holds the consumer group positions, mapped to the restored topic. They may point past the restored data or into lost ranges.
 	Groups []manifest.GroupPlace
 }
 
@@ -83,11 +83,11 @@ type planner struct {
 	more map[storage.SegmentID]Object
 }
 
-// Plan makes the plan. storage.ErrInvalid: the topic is deleted and stays so, or what would come out is no whole topic.
+// Plan computes a topic's restore plan. It returns storage.ErrInvalid if the topic was deleted or the result would be inconsistent.
 func Plan(in Input) (*Topic, error) {
 	m := in.Manifest
 	if m.State == manifest.TopicDeleting {
-		return nil, fmt.Errorf("topic %s was deleted: it stays so: %w", m.Name, storage.ErrInvalid)
+		return nil, fmt.Errorf("topic %s was deleted and cannot be restored: %w", m.Name, storage.ErrInvalid)
 	}
 	state := *m
 	state.UID, state.Name, state.State, state.MetaVersion, state.Ranges = in.UID, in.Name, manifest.TopicActive, 1, nil
@@ -109,7 +109,7 @@ func Plan(in Input) (*Topic, error) {
 	}
 	state.Ranges = append(state.Ranges, next...)
 	slices.SortFunc(state.Ranges, func(a, b manifest.Range) int { return manifest.CompareRanges(a.ID, b.ID) })
-	state.Groups = nil // they have a place of their own
+	state.Groups = nil // stored separately
 	if err := state.Check(); err != nil {
 		return nil, fmt.Errorf("restore topic %s: %w", m.Name, err)
 	}
@@ -123,7 +123,7 @@ func Plan(in Input) (*Topic, error) {
 	return p.out, nil
 }
 
-// successor is the range that goes on where a restored one has ended.
+// successor returns the new active range that follows the restored range r.
 func (p *planner) successor(r *manifest.Range, seq int) manifest.Range {
 	return manifest.Range{
 		ID: storage.RangeID{Topic: p.in.UID, Timeline: p.in.Timeline, Seq: uint32(seq)}, Slice: r.Slice, State: manifest.RangeActive,
@@ -131,13 +131,13 @@ func (p *planner) successor(r *manifest.Range, seq int) manifest.Range {
 	}
 }
 
-// own gives an id of the manifest the restored topic's uid.
+// own maps a range ID from the manifest to the restored topic.
 func (p *planner) own(id storage.RangeID) storage.RangeID {
 	id.Topic = p.in.UID
 	return id
 }
 
-// rangeOf is a range with what comes back of it.
+// rangeOf returns the current range with its restorable segments.
 func (p *planner) rangeOf() manifest.Range {
 	from := p.from
 	r := *from
@@ -150,7 +150,7 @@ func (p *planner) rangeOf() manifest.Range {
 		s := from.Segments[i]
 		switch {
 		case s.State != manifest.SegmentSealed || s.End <= storage.EndBefore(from.Start):
-			continue // unknown yet, never anything, or deleted
+			continue // open, abandoned or deleted
 		case s.HasData():
 			p.place(&s)
 		}
@@ -168,7 +168,7 @@ func (p *planner) rangeOf() manifest.Range {
 	return r
 }
 
-// place says where a segment's object is, or makes a hole of it.
+// place attaches a segment's object, or records a hole if there is none.
 func (p *planner) place(s *manifest.Segment) {
 	id := storage.SegmentID{Range: p.from.ID, Seq: s.Seq}
 	if s.Object != nil {
@@ -181,7 +181,7 @@ func (p *planner) place(s *manifest.Segment) {
 	if found && o.matches(s) {
 		at := s.SealTime
 		if s.Loss != nil {
-			at = max(at, s.Loss.Time+1) // it holds what is left
+			at = max(at, s.Loss.Time+1) // the object already reflects the loss
 		}
 		p.keep(s, o.Bucket, o.Name.Attempt, uint64(o.Size), at, manifest.Origin{})
 		return
@@ -189,17 +189,17 @@ func (p *planner) place(s *manifest.Segment) {
 	why := "it was never uploaded"
 	switch {
 	case s.Object != nil && p.in.Away[s.Object.Bucket]:
-		why = "its object is in bucket " + s.Object.Bucket + ", which cannot be asked"
+		why = "its object is in bucket " + s.Object.Bucket + ", which is not accessible"
 	case s.Object != nil:
 		why = "its object is not in the bucket: " + p.in.Manifest.ObjectKey(p.from.ID, s, s.Object.Attempt, s.Object.Origin)
 	case found:
-		why = "its object holds other bytes than were recorded"
+		why = "its object does not match the manifest"
 	}
 	p.hole(s.Base, s.End, why)
 	s.Object, s.Loss = nil, &manifest.Loss{From: s.Base, CountUnknown: s.Loss != nil && s.Loss.CountUnknown}
 }
 
-// keep records where an object lies, under the names of the cluster that wrote it.
+// keep sets a segment's object, which keeps the key of the cluster that wrote it, and updates the totals.
 func (p *planner) keep(s *manifest.Segment, bucket string, attempt uint32, bytes uint64, at storage.Time, origin manifest.Origin) {
 	if origin.IsZero() {
 		origin = manifest.Origin{Cluster: p.in.Manifest.Cluster, Topic: p.in.Manifest.UID}
@@ -215,8 +215,7 @@ func (p *planner) hole(from storage.Offset, to storage.End, why string) {
 	p.out.Holes = append(p.out.Holes, Hole{Range: p.from.ID, From: from, To: to, Why: why})
 }
 
-// goOn adds to a range without a recorded seal what was uploaded after the manifest, as long as each object begins where the one before ends. Where one is
-// missing in between, its offsets are known, and it becomes a hole.
+// goOn extends an unsealed range with the objects uploaded after the manifest, and returns its new end. Gaps between them become holes.
 func (p *planner) goOn(r *manifest.Range, end storage.End) storage.End {
 	var more []Object
 	for id, o := range p.more {
@@ -232,7 +231,7 @@ func (p *planner) goOn(r *manifest.Range, end storage.End) storage.End {
 		}
 		missing := storage.EndBefore(o.Name.Base) > end
 		if int64(seq) <= last || storage.EndBefore(o.Name.Base) < end || missing && int64(seq) < last+2 {
-			p.hole(o.Name.Base, o.End, "an object that does not follow what is recorded: "+o.Name.Key(p.in.Manifest.Cluster))
+			p.hole(o.Name.Base, o.End, "object does not continue the manifest's segments: "+o.Name.Key(p.in.Manifest.Cluster))
 			continue
 		}
 		if missing {

@@ -112,7 +112,7 @@ func TestPlan(t *testing.T) {
 	}
 }
 
-// TestSplitAndMergedRangesComeBack: lineage stays, and only ranges without a recorded end are ended here and followed by new ones.
+// Lineage is preserved, and only unsealed ranges get successors.
 func TestSplitAndMergedRangesComeBack(t *testing.T) {
 	inv.Covers(t, "INV-C5", "INV-C11")
 	root := manifest.Range{ID: rangeID(0, 0), State: manifest.RangeSealed, SealedEnd: 10, NextSegment: 1, Segments: []manifest.Segment{sealed(0, 0, 1)}}
@@ -175,7 +175,7 @@ func TestDeletedStaysDeleted(t *testing.T) {
 	}
 }
 
-// TestEveryOffsetIsThereOrTold: whatever is missing, each offset below the ends lies in a segment with an object, or in a hole that is told and recorded.
+// Each offset is in a segment with an object, or in a reported and recorded hole.
 func TestEveryOffsetIsThereOrTold(t *testing.T) {
 	inv.Covers(t, "INV-T14", "INV-C12")
 	for seed := range uint64(2000) {

@@ -15,7 +15,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// PoliciesIn names the policies that a cluster has in a bucket; none if it wrote none.
+// PoliciesIn returns the policies that a cluster backed up to a bucket, if any.
 func (s *Service) PoliciesIn(ctx context.Context, url string, cluster storage.ClusterID) ([]manifest.Policy, error) {
 	b, err := s.buckets.Get(ctx, url)
 	if err != nil {
@@ -31,7 +31,7 @@ func (s *Service) PoliciesIn(ctx context.Context, url string, cluster storage.Cl
 	return m.Policies, nil
 }
 
-// BucketOf is the bucket that a policy names, or nothing.
+// BucketOf returns a policy's bucket URL, or "".
 func BucketOf(p manifest.Policy) string {
 	for _, s := range p.Settings {
 		if s.Key == "tiering_bucket" {
@@ -41,15 +41,14 @@ func BucketOf(p manifest.Policy) string {
 	return ""
 }
 
-// RestoredPolicies tells what became of the policies of a restore.
+// RestoredPolicies is the result of restoring policies.
 type RestoredPolicies struct {
 	Created []string
-	Kept    []string         // there was one of that name, which stays as it is
-	Failed  map[string]error // by name: what they want does not fit this cluster
+	Kept    []string         // already existed and are unchanged
+	Failed  map[string]error // by name; invalid for this cluster
 }
 
-// Policies creates the policies that a cluster has in a bucket, but for those whose names are taken here. "default" takes over what was set there, as long as
-// nothing is set here: all but where copies lie and how many there are, which belongs to the brokers of a cluster.
+// Policies restores a cluster's policies, skipping names that exist. An unmodified "default" policy takes the backed-up settings, except placementSettings.
 func (s *Service) Policies(ctx context.Context, url string, cluster storage.ClusterID) (out RestoredPolicies, err error) {
 	all, err := s.policiesInOrder(ctx, url, cluster)
 	if err != nil {
@@ -58,8 +57,7 @@ func (s *Service) Policies(ctx context.Context, url string, cluster storage.Clus
 	return s.createPolicies(ctx, all)
 }
 
-// bringPolicy creates the policy that a topic is bound to, if there is none of its name here. One that does not fit this cluster is a note. One that names a bucket which the caller
-// may not name is the error of want.Allow.
+// bringPolicy restores a topic's policy if it does not exist. A policy that is invalid for this cluster adds a note. One with a disallowed bucket fails with want.Allow's error.
 func (s *Service) bringPolicy(ctx context.Context, url string, cluster storage.ClusterID, r *Restorable, want Wanted) error {
 	name := r.Plan.State.Policy
 	if _, here := s.topics.CachedState().PolicyOf(name); here {
@@ -75,14 +73,14 @@ func (s *Service) bringPolicy(ctx context.Context, url string, cluster storage.C
 			break
 		}
 		if err := want.Allow(BucketOf(p)); err != nil {
-			return fmt.Errorf("its policy %s is not here, and cannot be brought back; the topic can once there is one of that name: %w", name, err)
+			return fmt.Errorf("its policy %s does not exist and cannot be restored; create a policy of that name, then retry: %w", name, err)
 		}
 	}
 	did, err := s.createPolicies(ctx, missing)
 	if why := did.Failed[name]; why != nil {
-		r.addNote(fmt.Sprintf("its policy %s does not fit this cluster: %v", name, why))
+		r.addNote(fmt.Sprintf("its policy %s is not valid for this cluster: %v", name, why))
 	} else if err == nil && len(did.Created) == 0 {
-		r.addNote(fmt.Sprintf("its policy %s is neither here nor in the bucket: malachi policy create, or bind it to another", name))
+		r.addNote(fmt.Sprintf("its policy %s is neither in this cluster nor in the bucket: run `malachi policy create`, or bind the topic to another policy", name))
 	}
 	return err
 }
@@ -94,7 +92,7 @@ func (r *Restorable) addNote(text string) {
 	r.Note = text
 }
 
-// lacking is the policy of a name, if it is among those and not on record.
+// lacking returns the named policy from all, unless the cluster already has it.
 func lacking(st *root.State, all []manifest.Policy, name string) []manifest.Policy {
 	i := slices.IndexFunc(all, func(p manifest.Policy) bool { return p.Name == name })
 	if _, here := st.PolicyOf(name); here || i < 0 {
@@ -138,7 +136,7 @@ func (s *Service) policiesInOrder(ctx context.Context, url string, cluster stora
 	return all, err
 }
 
-// updateOf is the change that brings a policy back, unless its name is taken.
+// updateOf returns the update that restores p, unless its name is taken.
 func updateOf(st *root.State, p manifest.Policy) (u controlplane.PolicyUpdate, taken bool, err error) {
 	here, there := st.NamedPolicy(p.Name)
 	untouched := p.Name == root.DefaultPolicy && !slices.ContainsFunc(here.Settings.Texts(), func(t root.Text) bool { return !slices.Contains(ofBrokers, t.Name) })
@@ -165,7 +163,7 @@ func parseSettings(p manifest.Policy, skip []string) (root.Settings, error) {
 	return root.ParseSettings(texts)
 }
 
-// withPolicies is a state as createPolicies would make it.
+// withPolicies simulates createPolicies on st.
 func withPolicies(st *root.State, all []manifest.Policy) *root.State {
 	for i, p := range all {
 		if u, taken, err := updateOf(st, p); err == nil && !taken {
@@ -176,24 +174,24 @@ func withPolicies(st *root.State, all []manifest.Policy) *root.State {
 	return st
 }
 
-// kept says how long retention keeps what comes back of a topic.
+// kept describes how long a restored topic's data is retained.
 func kept(st *root.State, t *Topic) string {
 	if t == nil {
 		return ""
 	}
 	p, there := st.PolicyOf(t.State.Policy)
-	out := "for ever"
+	out := "forever"
 	switch age := p.RetentionMaxAge; {
 	case !there:
-		return "for ever: there is no policy " + t.State.Policy
+		return "forever: there is no policy " + t.State.Policy
 	case age.On:
-		out = fmt.Sprintf("for %v from the restore on", age.Value)
+		out = fmt.Sprintf("for %v after the restore", age.Value)
 	}
 	if most := p.RetentionMaxBytes; most.On && t.Bytes > most.Value && (!p.RetentionMaxAge.On || p.RetentionMaxAge.Value > tiering.RestoredStay) {
-		out += fmt.Sprintf(", what is beyond %d bytes for %v", most.Value, tiering.RestoredStay)
+		out += fmt.Sprintf(", data over %d bytes for %v", most.Value, tiering.RestoredStay)
 	}
 	return out
 }
 
-// ofBrokers are the settings that say where copies lie.
+// ofBrokers are specific to a cluster's brokers and buckets.
 var ofBrokers = []string{"replication_factor", "acks", "spread_by", "min_domains", "placement", "tiering_bucket"}

@@ -1,13 +1,10 @@
-// Package restore brings back what a bucket has of a cluster. Plan is pure: the newest manifest of a topic and what the bucket holds come in, the topic
-// as it can live on comes out, with every hole named. Gather reads what Plan needs and writes nothing. Service records the result, and the objects are read where they lie until they are adopted.
+// Package restore recovers topics and policies from a bucket. Gather reads a topic's objects without writing. Plan, a pure function, combines them with the latest manifest and lists every hole. Service records the result in the metadata. Objects are read from the source until they are adopted.
 //
-// A restored range never goes on, because somebody may have read beyond what was uploaded: it ends at what came back, and a new range on a new timeline follows
-// it. Whoever stands beyond that end is told that something is lost. What was deleted stays deleted.
+// A restored range is never appended to, because consumers may have read past the uploaded data. It is sealed, and a successor on a new timeline takes its writes. Consumers past its end are notified of the loss. Deleted data stays deleted.
 //
-// A cluster recovery uses the same plan: SurveyBuckets reads the cluster's own
-// buckets, and Survey.Merge combines them with a surviving broker's state.
+// Cluster recovery uses the same plan: SurveyBuckets reads the cluster's own buckets, and Survey.Merge combines them with a surviving broker's state.
 //
-// It starts no goroutine and keeps nothing. A restore that is broken off has recorded whole topics or nothing of them.
+// The package has no goroutines or persistent state. Each topic is restored atomically.
 package restore
 
 import (
@@ -36,7 +33,7 @@ import (
 // ControlPlane records what is restored.
 type ControlPlane interface {
 	ReadState(context.Context) (*root.State, error)
-	// ReadTopic reads a topic behind everything that was decided before the call.
+	// ReadTopic is a linearizable read of a topic.
 	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	NewNonce() (metadata.Nonce, error)
 	UpdatePolicy(context.Context, controlplane.PolicyUpdate) (root.Policy, error)
@@ -65,41 +62,40 @@ func New(deps Deps) *Service {
 	return &Service{deps: deps, log: deps.Logger, topics: deps.Topics, buckets: deps.Buckets}
 }
 
-// Restorable is what a bucket can bring back of a topic.
+// Restorable describes what can be restored of a topic.
 type Restorable struct {
 	UID  storage.TopicUID
 	Name string
-	// Plan is nil where nothing of it comes back; then Why says why.
+	// Plan is nil if the topic cannot be restored. Why then has the reason.
 	Plan *Topic
 	Why  string
-	// Deleted: it was deleted there, and stays so.
+	// Deleted is set if the source cluster deleted the topic.
 	Deleted bool
-	// Note is what else is to be known before it is restored.
+	// Note holds warnings for the operator.
 	Note string
-	// Kept says how long its policy keeps it from the restore on.
+	// Kept describes the retention of the restored data.
 	Kept string
-	// away: waiting may help, or doing without.
+	// away is set if a retry or WithoutUnreachable may help.
 	away bool
 }
 
-// Wanted says what a restore is to bring. The zero value is all, as it was.
+// Wanted selects what to restore. The zero value restores everything under its original name.
 type Wanted struct {
 	Topic           string // only the one of this name; empty: all
 	As              string // another name for it
 	WithoutPolicies bool
-	// WithoutUnreachable makes holes of what lies in other buckets that do not answer. Else topics with segments there do not come back.
+	// WithoutUnreachable turns objects in other, unreachable buckets into holes. By default such topics are not restored.
 	WithoutUnreachable bool
-	// Allow refuses a bucket that the caller may not name, and so must not have opened or bring in through what it restores. Nil: any is good.
+	// Allow, if not nil, rejects buckets that the caller may not use, including through manifests or restored policies.
 	Allow func(url string) error
-	// Reads is told under which URL another bucket is opened, before it is. It stays open for the caller, who calls CloseSource. An error keeps it closed. Nil: nobody wants to know.
+	// Reads, if not nil, is called before another bucket is opened, and can prevent that with an error. The caller closes the bucket with CloseSource.
 	Reads func(ctx context.Context, url string) error
-	// After and Most ask Plans for a part of the list, which is in the order of uids: what follows a uid, and so many. 0: all.
+	// After and Limit paginate Plans in UID order. A zero Limit means no limit.
 	After storage.TopicUID
 	Most  int
 }
 
-// Source finds the cluster to restore in a bucket: the one that is named, or the only one there is but this. Errors: storage.ErrInvalid (there are
-// several, or none), storage.ErrUnavailable.
+// Source selects the cluster to restore from a bucket: the named one, or else the only other cluster. Errors: storage.ErrInvalid (none or several), storage.ErrUnavailable.
 func (s *Service) Source(ctx context.Context, url string, named storage.ClusterID) (storage.ClusterID, error) {
 	b, err := s.buckets.Get(ctx, url)
 	if err != nil {
@@ -120,20 +116,19 @@ func (s *Service) Source(ctx context.Context, url string, named storage.ClusterI
 	}
 	switch {
 	case !named.IsZero():
-		return named, fmt.Errorf("cluster %s has nothing in %s; there are %v: %w", named, url, found, storage.ErrInvalid)
+		return named, fmt.Errorf("cluster %s has no data in %s; found clusters %v: %w", named, url, found, storage.ErrInvalid)
 	case len(others) == 0 && len(found) > 0:
-		return named, fmt.Errorf("all that is in %s is of this very cluster: to bring it back, add --cluster %s, and for a topic that was deleted --topic and --as: %w",
+		return named, fmt.Errorf("%s holds only this cluster's data: to restore it, add --cluster %s, and for a deleted topic also --topic and --as: %w",
 			url, s.buckets.Cluster, storage.ErrInvalid)
 	case len(others) == 0:
-		return named, fmt.Errorf("no other cluster has anything in %s: %w", url, storage.ErrInvalid)
+		return named, fmt.Errorf("no other cluster has data in %s: %w", url, storage.ErrInvalid)
 	case len(others) > 1:
-		return named, fmt.Errorf("several clusters have something in %s, name one: %v: %w", url, others, storage.ErrInvalid)
+		return named, fmt.Errorf("several clusters have data in %s, select one of %v: %w", url, others, storage.ErrInvalid)
 	}
 	return others[0], nil
 }
 
-// Plans says of every topic that a cluster has in a bucket what comes back, and how long it is kept: by the policies that come back too, if they do. It writes
-// nothing.
+// Plans previews the restore of each of a cluster's topics, including its retention under the policies that would apply. It writes nothing.
 func (s *Service) Plans(ctx context.Context, url string, cluster storage.ClusterID, want Wanted) ([]Restorable, error) {
 	b, err := s.buckets.Get(ctx, url)
 	if err != nil {
@@ -174,7 +169,7 @@ func (s *Service) Plans(ctx context.Context, url string, cluster storage.Cluster
 	return out, nil
 }
 
-// restorable plans one topic. Of one that is not wanted it says the name.
+// restorable plans one topic's restore. For a topic that is filtered out, it only reads the name.
 func (s *Service) restorable(ctx context.Context, url string, cluster storage.ClusterID, uid, newUID storage.TopicUID, want Wanted) (Restorable, error) {
 	out := Restorable{UID: uid}
 	b, err := s.buckets.Get(ctx, url)
@@ -195,13 +190,13 @@ func (s *Service) restorable(ctx context.Context, url string, cluster storage.Cl
 	}
 	in, err := Gather(ctx, Source{Bucket: b, URL: url, Open: s.other(want), WithoutUnreachable: want.WithoutUnreachable}, m)
 	if silent := (*Unreachable)(nil); errors.As(err, &silent) && ctx.Err() == nil {
-		s.log.WarnContext(ctx, "a bucket that has segments of a topic cannot be asked", "topic", m.Name, "bucket", silent.Bucket, "error", silent.Err)
+		s.log.WarnContext(ctx, "a bucket with segments of a topic is not accessible", "topic", m.Name, "bucket", silent.Bucket, "error", silent.Err)
 		out.away = !errors.Is(err, errRefused)
-		what := "try again when it does"
+		what := "retry when it is available"
 		if !out.away {
 			what = "allow it"
 		}
-		out.Why = fmt.Sprintf("%v; %s, or bring back what there is (--without-unreachable)", silent, what)
+		out.Why = fmt.Sprintf("%v; %s, or restore the rest with --without-unreachable", silent, what)
 		return out, nil
 	}
 	if err != nil {
@@ -209,7 +204,7 @@ func (s *Service) restorable(ctx context.Context, url string, cluster storage.Cl
 	}
 	var timeline [8]byte
 	if _, err := rand.Read(timeline[:]); err != nil {
-		return out, fmt.Errorf("draw a timeline: %w", err)
+		return out, fmt.Errorf("generate a timeline: %w", err)
 	}
 	in.Timeline, in.UID = storage.Timeline(binary.LittleEndian.Uint64(timeline[:])|1), newUID
 	if want.As != "" {
@@ -226,7 +221,7 @@ func (s *Service) restorable(ctx context.Context, url string, cluster storage.Cl
 	return out, nil
 }
 
-// groupsOf are the consumer groups of a topic in a bucket. What can't be read keeps no topic away: it is noted.
+// groupsOf reads a topic's consumer group backup. An unreadable backup only adds a note.
 func groupsOf(ctx context.Context, b objectstore.Bucket, m *manifest.Topic, r *Restorable) ([]manifest.GroupPlace, error) {
 	g, note, err := manifest.NewestGroups(ctx, b, m.Cluster, m.UID)
 	switch {
@@ -236,13 +231,13 @@ func groupsOf(ctx context.Context, b objectstore.Bucket, m *manifest.Topic, r *R
 	case errors.Is(err, objectstore.ErrNotFound):
 		return nil, nil
 	case errors.Is(err, storage.ErrCorrupt), errors.Is(err, storage.ErrNewerFormat):
-		r.add("its consumer groups do not come back: " + err.Error())
+		r.add("its consumer groups cannot be restored: " + err.Error())
 		return nil, nil
 	}
 	return nil, err
 }
 
-// add adds to what is to be known.
+// add appends a warning to r.Note.
 func (r *Restorable) add(note string) {
 	if r.Note != "" && note != "" {
 		r.Note += "; "
@@ -250,7 +245,7 @@ func (r *Restorable) add(note string) {
 	r.Note += note
 }
 
-// bring records a topic with its consumer groups. Those that are refused are taken out of the plan, and noted.
+// bring writes a topic and its consumer groups to the metadata. Rejected groups are removed from the plan and noted.
 func (s *Service) bring(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, r *Restorable) error {
 	groups := make([]metadata.GroupChange, len(r.Plan.Groups))
 	for i, g := range r.Plan.Groups {
@@ -266,7 +261,7 @@ func (s *Service) bring(ctx context.Context, t *metadata.Topic, ranges []*metada
 		return err
 	}
 	r.Plan.Groups = slices.DeleteFunc(r.Plan.Groups, func(g manifest.GroupPlace) bool { return refused[g.Name] })
-	r.add(fmt.Sprintf("%d of its consumer groups have not come back; %v", len(refused), first))
+	r.add(fmt.Sprintf("%d of its consumer groups were not restored; %v", len(refused), first))
 	return nil
 }
 
@@ -274,10 +269,10 @@ func restoreGroup(g manifest.GroupPlace) group.Change {
 	return group.Change{Kind: group.Restore, Start: g.Frontier.Positions, Generation: g.Generation, Time: g.Committed}
 }
 
-// errRefused is of a bucket that the caller may not name.
+// errRefused marks a bucket that the caller may not use.
 var errRefused = errors.New("refused")
 
-// other opens other buckets that a manifest names. Whoever can write into a bucket can write a manifest, so the caller must be one who may name them, too, unless this cluster uses them.
+// other returns a function that opens other buckets named in a manifest. Anyone with write access to the source can forge a manifest, so each bucket must be allowed for the caller or already used by this cluster.
 func (s *Service) other(want Wanted) func(context.Context, string) (objectstore.Bucket, string, error) {
 	return func(ctx context.Context, named string) (objectstore.Bucket, string, error) {
 		url, err := bucketurl.ReadOnly(named) // it belongs to the other cluster
@@ -307,18 +302,16 @@ func (s *Service) uses(url string) bool {
 	})
 }
 
-// Topic brings a topic back, under another name if one is wanted: then as another topic, whose objects are copied before this returns. What this very cluster had, before
-// it was set back, comes back as another topic, too: under its old id it would write over what it reads. Errors:
-// storage.ErrTopicExists, storage.ErrConflict, storage.ErrInvalid (nothing of it can come back), storage.ErrUnavailable.
+// Topic restores one topic. With want.As, it gets a new name and UID, and its objects are copied before Topic returns. A topic of this same cluster also gets a new UID, so that it cannot overwrite the objects it reads. Errors: storage.ErrTopicExists, ErrConflict, ErrInvalid (not restorable), ErrUnavailable.
 func (s *Service) Topic(ctx context.Context, url string, cluster storage.ClusterID, uid storage.TopicUID, want Wanted) (Restorable, error) {
 	if _, err := s.deps.ControlPlane.ReadState(ctx); err != nil { // policies and the pause flag decide below
 		return Restorable{}, err
 	}
 	newUID := uid
-	want.Topic = "" // uid says which
+	want.Topic = "" // uid selects the topic
 	if want.As != "" || cluster == s.buckets.Cluster {
 		if _, err := rand.Read(newUID[:]); err != nil {
-			return Restorable{}, fmt.Errorf("draw a uid: %w", err)
+			return Restorable{}, fmt.Errorf("generate a uid: %w", err)
 		}
 	}
 	if want.As != "" && s.topics.Paused() {
@@ -334,8 +327,8 @@ func (s *Service) Topic(ctx context.Context, url string, cluster storage.Cluster
 	if r.Plan == nil {
 		return r, fmt.Errorf("%s: %w", r.Why, storage.ErrInvalid)
 	}
-	if why := s.topics.Clock(); why != "" { // retention will count from what it says
-		return r, fmt.Errorf("this broker's clock cannot be trusted, and what is restored is kept from now on: %s: %w", why, storage.ErrUnavailable)
+	if why := s.topics.Clock(); why != "" { // retention starts at the restore time
+		return r, fmt.Errorf("cannot restore while this broker's clock is untrusted, because retention starts at the restore time: %s: %w", why, storage.ErrUnavailable)
 	}
 	if want.As == "" {
 		if err := s.unknownHere(ctx, r.Name, uid, newUID != uid); err != nil {
@@ -363,7 +356,7 @@ func (s *Service) Topic(ctx context.Context, url string, cluster storage.Cluster
 	return r, err
 }
 
-// unknownHere refuses to bring back a topic that was deleted here, and one of this cluster (own) that is here. Errors: storage.ErrTopicExists, storage.ErrConflict.
+// unknownHere rejects a topic that was deleted in this cluster (storage.ErrConflict) or, if own is set, that still exists (storage.ErrTopicExists).
 func (s *Service) unknownHere(ctx context.Context, name string, uid storage.TopicUID, own bool) error {
 	if own {
 		_, err := s.deps.ControlPlane.ReadTopic(ctx, name)
@@ -375,17 +368,17 @@ func (s *Service) unknownHere(ctx context.Context, name string, uid storage.Topi
 		}
 	}
 	if why, _ := s.topics.Condemned(metadata.Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, OfTopic: true}); why != "" {
-		return fmt.Errorf("restore topic %s: it was deleted here, and comes back as another topic only: add --topic %[1]s --as %[1]s, or a new name: %[2]w", name, storage.ErrConflict)
+		return fmt.Errorf("restore topic %s: it was deleted in this cluster and can only be restored as a new topic: add --topic %[1]s --as %[1]s, or a new name: %[2]w", name, storage.ErrConflict)
 	}
 	return nil
 }
 
-// CloseSource closes the bucket that a restore has read: see there.
+// CloseSource closes a restore's source bucket; see buckets.Buckets.CloseSource.
 func (s *Service) CloseSource(ctx context.Context, url string) error {
 	return s.buckets.CloseSource(ctx, url)
 }
 
-// recordOf is a plan in the words of the metadata.
+// recordOf converts a plan to metadata types.
 func recordOf(p *Topic) (*metadata.Topic, []*metadata.Range) {
 	m := p.State
 	t := &metadata.Topic{UID: m.UID, Name: m.Name, CreateTime: m.CreateTime, Labels: m.Labels, DeletionProtection: m.DeletionProtection, InitialRanges: m.InitialRanges, Policy: m.Policy}

@@ -12,8 +12,7 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// correctTimes gives the closed segments of a topic the time of now where a clock that was ahead has given them one that is still to come: they would stay until then,
-// and their whole retention longer. It reports whether there were any. The clock of now must be trusted.
+// correctTimes resets a topic's future timestamps to now, because they would delay retention. It reports whether there were any. The current clock must be trusted.
 func (s *Service) correctTimes(ctx context.Context, t *metadata.Topic) (bool, error) {
 	beyond := s.topics.Time() + storage.Time(tiering.MaxSkew)
 	wrong := max(t.RestoreTime, t.CorrectedUntil) > beyond
@@ -26,8 +25,7 @@ func (s *Service) correctTimes(ctx context.Context, t *metadata.Topic) (bool, er
 	return true, s.propose(ctx, &metadata.CorrectTimes{TopicName: t.Name, Topic: t.UID, Beyond: beyond, Now: s.topics.Time(), ExpectVersion: t.MetaVersion})
 }
 
-// Jumped makes good that a clock was set ahead by so much after a time, or that a cluster of one was off for so long: nobody can tell one from the other. What was there
-// ages as if neither had been, so that nothing is deleted for it. Errors: storage.ErrUnavailable, storage.ErrOutcomeUnknown; doing it again is safe.
+// Jumped shifts timestamps up to until forward by the length of a clock jump, so that the jump expires nothing. Downtime of a single-broker cluster looks the same and is treated alike. It is idempotent. Errors: storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (s *Service) Jumped(ctx context.Context, until storage.Time, by time.Duration) error {
 	all, err := s.deps.ControlPlane.ReadAll(ctx)
 	if err != nil {

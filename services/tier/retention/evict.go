@@ -16,8 +16,7 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// evictLoop takes this broker's copies off the record that their evicted segments do not want any more. Each holder does that for itself, and only once it has
-// seen the object: who uploaded it may have another idea of the bucket, such as a folder of its own in the place of a shared one.
+// evictLoop removes this broker from the replica sets of evicted segments. Each broker first verifies the object itself, because the uploader may have seen a different bucket, such as an unshared directory.
 func (s *Service) evictLoop(ctx context.Context) {
 	var told time.Time
 	s.topics.Each(ctx, func(ctx context.Context, t *metadata.Topic) {
@@ -31,13 +30,13 @@ func (s *Service) evictLoop(ctx context.Context) {
 			}
 			if now := time.Now(); err != nil && !errors.Is(err, storage.ErrConflict) && !errors.Is(err, claim.ErrWaiting) && now.Sub(told) > pause.WarnInterval {
 				told = now
-				s.log.WarnContext(ctx, "a local copy stays that need not be here", "topic", t.Name, "segment", seg.ID.String(), "error", err)
+				s.log.WarnContext(ctx, "failed to evict a local replica", "topic", t.Name, "segment", seg.ID.String(), "error", err)
 			}
 		}
 	}, nil, nil)
 }
 
-// evict takes this broker's copy of an evicted segment off the record; the loop that heals copies then removes it.
+// evict verifies the object and removes this broker from the replica set. The repair loop then deletes the file.
 func (s *Service) evict(ctx context.Context, t *metadata.Topic, seg *metadata.Segment) error {
 	if err := s.deps.Spares(ctx, seg); err != nil {
 		return err
@@ -51,10 +50,10 @@ func (s *Service) drop(ctx context.Context, t *metadata.Topic, seg *metadata.Seg
 	return err
 }
 
-// roomEvery is how often the disk is looked at.
+// roomEvery is how often free space is checked.
 const roomEvery = 5 * time.Second
 
-// roomLoop gives this broker's disk room again, whatever policies keep locally: copies go whose segments have an object, oldest seal first. It asks no clock.
+// roomLoop evicts uploaded segments, oldest first, when the disk is low on space. It overrides local retention and does not need a trusted clock.
 func (s *Service) roomLoop(ctx context.Context) {
 	tick := time.NewTicker(roomEvery)
 	defer tick.Stop()
@@ -70,13 +69,12 @@ func (s *Service) roomLoop(ctx context.Context) {
 	}
 }
 
-// MakeRoom takes own copies off the record until they make up room bytes; the loop that heals copies then removes them.
-// While tiering is paused it only says that the disk needs some.
+// MakeRoom evicts local replicas totaling room bytes; the repair loop then deletes the files. While tiering is paused it only logs a warning.
 func (s *Service) MakeRoom(ctx context.Context, room uint64) {
 	if s.topics.Paused() {
 		if now := time.Now(); now.Sub(s.toldFull) > pause.WarnInterval {
 			s.toldFull = now
-			s.log.WarnContext(ctx, "the disk needs room, and local copies stay on it while tiering is paused", "needed", room, "what_to_do", "malachi tiering resume")
+			s.log.WarnContext(ctx, "disk space is low, but local replicas cannot be evicted while tiering is paused", "needed", room, "what_to_do", "malachi tiering resume")
 		}
 		return
 	}
@@ -93,7 +91,7 @@ func (s *Service) MakeRoom(ctx context.Context, room uint64) {
 	slices.SortStableFunc(all, func(a, b job) int { return cmp.Compare(a.seg.SealTime, b.seg.SealTime) })
 	count, bytes := 0, uint64(0)
 	var why error
-	failed := map[string]bool{} // buckets that are asked no more in this round
+	failed := map[string]bool{} // buckets to skip for the rest of this round
 	for _, j := range all {
 		if bytes >= room || ctx.Err() != nil {
 			break
@@ -108,18 +106,18 @@ func (s *Service) MakeRoom(ctx context.Context, room uint64) {
 			bytes += j.seg.Object.Bytes
 		case !errors.Is(err, storage.ErrConflict):
 			why = err
-			failed[j.seg.Object.Bucket] = !errors.Is(err, storage.ErrCorrupt) // that one object is missing says nothing of others
+			failed[j.seg.Object.Bucket] = !errors.Is(err, storage.ErrCorrupt) // one bad object does not affect the others
 		}
 	}
 	if why != nil && bytes < room {
-		s.log.WarnContext(ctx, "copies stay on a disk that needs room", "needed", room, "made", bytes, "error", why)
+		s.log.WarnContext(ctx, "disk space is low, and some local replicas could not be evicted", "needed", room, "made", bytes, "error", why)
 	}
 	if count > 0 {
-		s.log.InfoContext(ctx, "local copies make room on the disk: their segments are in the bucket", "copies", count, "bytes", bytes, "needed", room)
+		s.log.InfoContext(ctx, "evicted local replicas of uploaded segments to free disk space", "copies", count, "bytes", bytes, "needed", room)
 	}
 }
 
-// evictable are the own copies that may go if the disk needs room.
+// evictable returns the local replicas that may be evicted under disk pressure.
 func (s *Service) evictable(t *metadata.Topic) (out []tiering.Action) {
 	here := func(seg *metadata.Segment) int {
 		if slices.Contains(seg.Replicas, s.topics.Self) {
@@ -136,7 +134,7 @@ func (s *Service) evictable(t *metadata.Topic) (out []tiering.Action) {
 	return out
 }
 
-// evictOwn takes this broker's copy of a tiered segment off the record, and one from the number that is wanted.
+// evictOwn lowers an uploaded segment's target replica count and removes this broker's replica.
 func (s *Service) evictOwn(ctx context.Context, t *metadata.Topic, seg *metadata.Segment) error {
 	if err := s.deps.Spares(ctx, seg); err != nil {
 		return err

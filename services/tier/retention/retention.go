@@ -1,10 +1,8 @@
-// Package retention carries out what the plan says of copies and records that are kept no longer: it evicts local copies of segments that have an object, and moves the starts of ranges.
-// What lies before a start is removed by package sweep.
+// Package retention enforces retention policies: it evicts local replicas of uploaded segments and advances range start offsets. Package sweep deletes the expired data.
 //
-// The broker that leads a topic decides, by the record alone. Each holder takes its own copy off the record, once it has seen the object. A disk that needs room evicts whatever policies
-// keep locally. While this broker's clock cannot be trusted, nothing is expired, and while tiering is paused, nothing is evicted either.
+// A topic's coordinator decides from the metadata alone. Each broker drops its own replica after verifying the object. Disk pressure overrides local retention. Nothing expires while the clock is untrusted, and nothing expires or is evicted while tiering is paused.
 //
-// Run owns the goroutines. It asks no bucket but for the objects of copies that are to go: one that does not answer holds up no retention.
+// Run owns the goroutines. Buckets are contacted only before an eviction, so an outage does not block expiry.
 package retention
 
 import (
@@ -36,24 +34,24 @@ type ControlPlane interface {
 type Deps struct {
 	Topics       *topics.View
 	ControlPlane ControlPlane
-	// Spares is nil if this broker sees the object of a segment and can read it, and tiering is not paused, so that its copy may go.
+	// Spares returns nil if this broker can read the segment's object and tiering is not paused.
 	Spares func(context.Context, *metadata.Segment) error
-	// Room is how many bytes this broker's disk needs back.
+	// Room returns how much disk space must be freed.
 	Room   func() uint64
 	Logger *slog.Logger
 }
 
-// Service evicts and expires what is this broker's to decide about.
+// Service performs this broker's share of eviction and expiry.
 type Service struct {
 	deps   Deps
 	log    *slog.Logger
 	topics *topics.View
 
-	toldFull time.Time // when it was last said that the disk stays full because tiering is paused; roomLoop alone uses it
+	toldFull time.Time // owned by diskPressureLoop
 
-	// keepLoop alone uses these.
-	told    time.Time                      // when it was last said that something could not be done
-	crowded map[storage.TopicUID]time.Time // when it was last said that a topic nears its bound
+	// Owned by retentionLoop.
+	told    time.Time
+	crowded map[storage.TopicUID]time.Time
 }
 
 // New returns the service. It does no I/O.
@@ -61,7 +59,7 @@ func New(deps Deps) *Service {
 	return &Service{deps: deps, log: deps.Logger, topics: deps.Topics, crowded: map[storage.TopicUID]time.Time{}}
 }
 
-// Run keeps topics as their policies say until ctx ends.
+// Run enforces retention until ctx is done.
 func (s *Service) Run(ctx context.Context) {
 	var loops sync.WaitGroup
 	loops.Go(func() { s.keepLoop(ctx) })
@@ -70,8 +68,7 @@ func (s *Service) Run(ctx context.Context) {
 	loops.Wait()
 }
 
-// keepLoop carries out, for the topics whose metadata this broker leads, what the plan says of evictions and retention. It asks no bucket: one that does not answer must not
-// hold up retention.
+// keepLoop enforces retention for the topics that this broker coordinates. It contacts no bucket, so an outage cannot block it.
 func (s *Service) keepLoop(ctx context.Context) {
 	s.topics.Each(ctx, func(ctx context.Context, t *metadata.Topic) {
 		if !s.topics.Leads(t.UID) {
@@ -79,19 +76,19 @@ func (s *Service) keepLoop(ctx context.Context) {
 		}
 		if err := s.keep(ctx, t); err != nil && ctx.Err() == nil && time.Since(s.told) > pause.WarnInterval {
 			s.told = time.Now()
-			s.log.WarnContext(ctx, "tiers of a topic are not as its policy says yet", "topic", t.Name, "error", err)
+			s.log.WarnContext(ctx, "failed to enforce a topic's retention policy", "topic", t.Name, "error", err)
 		}
 	}, nil, nil)
 }
 
-// keep does what is due for one topic. It stops at the first command without an answer and looks again later.
+// keep proposes a topic's due evictions and expiries. It stops at the first error; a later scan retries.
 func (s *Service) keep(ctx context.Context, t *metadata.Topic) error {
 	if s.topics.Paused() {
 		return nil
 	}
 	if s.topics.Clock() == "" {
 		if corrected, err := s.correctTimes(ctx, t); corrected || err != nil {
-			return err // the change brings the next look
+			return err // the change triggers another scan
 		}
 	}
 	t, actions, err := s.planDeletions(ctx, t)
@@ -108,9 +105,9 @@ func (s *Service) keep(ctx context.Context, t *metadata.Topic) error {
 			cmd = &metadata.DropLocal{TopicName: t.Name, Topic: t.UID, Segment: a.Segment, ExpectVersion: uint64(t.Segment(a.Segment).ReplicaVersion), Wanted: a.Local}
 		case tiering.Advance:
 			cmd = &metadata.AdvanceStart{TopicName: t.Name, Topic: t.UID, Range: a.Range, Start: a.Start, Time: s.topics.Time()}
-			s.log.InfoContext(ctx, "retention moves the start of a range", "topic", t.Name, "range", a.Range.String(), "start", uint64(a.Start))
+			s.log.InfoContext(ctx, "retention is advancing the start offset of a range", "topic", t.Name, "range", a.Range.String(), "start", uint64(a.Start))
 		default:
-			continue // its holder does that
+			continue // replicas handle uploads
 		}
 		if err := s.propose(ctx, cmd); err != nil {
 			return err
@@ -137,7 +134,7 @@ func (s *Service) planDeletions(ctx context.Context, t *metadata.Topic) (*metada
 	return t, s.topics.Plan(t, true).Actions, nil
 }
 
-// propose is a command whose refusal by a newer record is no failure: the next look sees that.
+// propose submits cmd and ignores conflicts, because the next scan sees the newer metadata.
 func (s *Service) propose(ctx context.Context, cmd metadata.TierCommand) error {
 	if _, err := s.deps.ControlPlane.Tier(ctx, cmd); err != nil && !errors.Is(err, storage.ErrConflict) {
 		return err
@@ -145,10 +142,10 @@ func (s *Service) propose(ctx context.Context, cmd metadata.TierCommand) error {
 	return nil
 }
 
-// crowdedAgain is between two warnings that a topic nears its bound.
+// crowdedAgain rate-limits the warning about the segment limit.
 const crowdedAgain = time.Hour
 
-// isCrowded reports whether a topic has four fifths of the segments that one can have. At all of them it takes no writes.
+// isCrowded reports, and periodically warns, if a topic has reached 80% of the segment limit, at which it rejects writes.
 func (s *Service) isCrowded(t *metadata.Topic) bool {
 	most := metadata.MostSegments(s.topics.CachedState().Level)
 	if t.Segments() < most/5*4 {
@@ -157,14 +154,13 @@ func (s *Service) isCrowded(t *metadata.Topic) bool {
 	}
 	if now := time.Now(); now.Sub(s.crowded[t.UID]) >= crowdedAgain {
 		s.crowded[t.UID] = now
-		s.log.Warn("a topic nears the number of segments at which it takes no writes", "topic", t.Name, "segments", t.Segments(), "most", most,
-			"what_to_do", "shorten its retention, or let its policy make larger segments: segment_max_bytes, segment_max_age")
+		s.log.Warn("a topic is approaching the segment limit, at which it rejects writes", "topic", t.Name, "segments", t.Segments(), "most", most,
+			"what_to_do", "shorten its retention, or raise segment_max_bytes or segment_max_age in its policy")
 	}
 	return true
 }
 
-// makePlace forgets at once what retention has condemned of a topic that is crowded, without the grace, and leaves the objects to the sweep: what is condemned must not keep
-// the topic from being written to, nor must a bucket that does not answer.
+// makePlace removes expired segments from the metadata without the grace period, and leaves their objects to the sweep. Neither expired segments nor a bucket outage may block writes.
 func (s *Service) makePlace(ctx context.Context, t *metadata.Topic) error {
 	if !s.isCrowded(t) || s.topics.Clock() != "" {
 		return nil

@@ -13,42 +13,41 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// verdict is what the record says of a name.
+// verdict classifies an object key according to the metadata.
 type verdict struct {
-	// Condemned is the fact by which it is of nothing that lives, for ever; empty: none is known.
+	// Condemned explains why the object is permanently obsolete. It is empty if that is not known.
 	Condemned string
-	// Forgotten: what condemns it is that its topic was deleted, and nobody else will write a manifest of that.
+	// Forgotten is set if the topic is no longer in the metadata, so only the sweep can write its tombstone.
 	Forgotten bool
-	// Held: somebody else removes it, once that may be.
+	// Held is set if RemoveDeleted is responsible for the deletion.
 	Held bool
-	// Since is when that fact was recorded; zero where that is not kept.
+	// Since is when the object became obsolete, or zero if unknown.
 	Since time.Time
-	// Live: the record names it as an object, or an upload under it may still become one. If neither Condemned nor Live, nobody here knows it.
+	// Live is set if the object is referenced or its upload may still be recorded. An object that is neither live nor obsolete is unknown.
 	Live bool
 }
 
 // options of a sweep.
 type options struct {
 	Cluster storage.ClusterID
-	// Judge says what the record has on the name of a segment's object, and JudgeTopic on a topic, whose manifests go with it and with nothing else. What they condemn, they must
-	// condemn for ever.
+	// Judge classifies a segment's object, and ClassifyTopic a topic's manifests. They may return a DeleteReason only if it can never be undone.
 	Judge      func(tiering.Name) verdict
 	JudgeTopic func(storage.TopicUID) verdict
-	// Grace is how long a condemned object stays, from the fact and from when it was written.
+	// Grace is how long an obsolete object is kept after both its creation and Since.
 	Grace time.Duration
 	Now   time.Time
 	// DryRun deletes nothing; the report is the same.
 	DryRun bool
 }
 
-// Item is one thing in the bucket.
+// Item is an object or multipart upload in a report.
 type Item struct {
 	Key   string
 	Bytes int64
 	Why   string
 }
 
-// Sum counts things of one kind and names the first maxNamed of them.
+// Sum counts items and lists the first maxNamed.
 type Sum struct {
 	Count int
 	Bytes int64
@@ -71,10 +70,10 @@ func (s *Sum) Add(i Item) {
 type Report struct {
 	Live    Sum // counted, not named
 	Removed Sum // or what would be, in a dry run
-	Waiting Sum // condemned, and within the grace or held
-	// Unknown are names of segments of which no record speaks, and Strange ones are no names of this cluster at all: for a person to look at.
+	Waiting Sum // obsolete, but held or within the grace period
+	// Unknown are segment keys that the metadata does not mention, and Strange are keys that cannot be parsed. Both are left for an operator to review.
 	Unknown, Strange Sum
-	Failed           Sum // should be gone and is not
+	Failed           Sum // could not be deleted
 }
 
 type sweeper struct {
@@ -84,7 +83,7 @@ type sweeper struct {
 	due []Item
 }
 
-// sweepBucket sweeps one bucket. The report is of what was seen until the error, if there is one: those of objectstore.
+// sweepBucket sweeps one bucket. On an objectstore error it returns a partial report.
 func sweepBucket(ctx context.Context, b objectstore.Bucket, o options) (Report, error) {
 	s := &sweeper{b: b, o: o}
 	err := s.segments(ctx)
@@ -106,7 +105,7 @@ func sweepBucket(ctx context.Context, b objectstore.Bucket, o options) (Report, 
 	return s.out, nil
 }
 
-// segments looks at every name below the cluster's segments.
+// segments classifies all segment objects and queues obsolete ones for deletion.
 func (s *sweeper) segments(ctx context.Context) error {
 	return objectstore.Each(ctx, s.b, tiering.Segments(s.o.Cluster), func(o objectstore.Info) error {
 		item := Item{Key: o.Key, Bytes: o.Size}
@@ -132,10 +131,10 @@ func (s *sweeper) segments(ctx context.Context) error {
 	})
 }
 
-// fresh reports whether a time lies within the grace. One in the future does, too.
+// fresh reports whether at is within the grace period or in the future.
 func (s *sweeper) fresh(at time.Time) bool { return !at.IsZero() && s.o.Now.Sub(at) < s.o.Grace }
 
-// uploads aborts uploads in parts whose names are condemned.
+// uploads aborts obsolete multipart uploads.
 func (s *sweeper) uploads(ctx context.Context) error {
 	return objectstore.EachUpload(ctx, s.b, tiering.Segments(s.o.Cluster), func(u objectstore.UploadInfo) error {
 		n, err := tiering.ParseKey(s.o.Cluster, u.Key)
@@ -146,7 +145,7 @@ func (s *sweeper) uploads(ctx context.Context) error {
 		if v.Condemned == "" || s.fresh(u.Started) {
 			return nil
 		}
-		item := Item{Key: u.Key, Why: "an upload in parts: " + v.Condemned}
+		item := Item{Key: u.Key, Why: "multipart upload: " + v.Condemned}
 		if !s.o.DryRun {
 			if err := s.b.ResumeUpload(u.Key, u.ID).Abort(ctx); err != nil {
 				item.Why = err.Error()
@@ -159,13 +158,13 @@ func (s *sweeper) uploads(ctx context.Context) error {
 	})
 }
 
-// keepManifests is how many of a topic stay.
+// keepManifests is the number of manifests kept per topic.
 const keepManifests = 2
 
-// manifestGrace is how long one that was followed stays, for whoever reads it now.
+// manifestGrace is the minimum age for deleting a superseded manifest, to protect concurrent readers.
 const manifestGrace = time.Hour
 
-// manifests removes those that newer ones have followed, once the newest was read and is whole.
+// manifests deletes superseded manifests after verifying the latest one.
 func (s *sweeper) manifests(ctx context.Context) error {
 	var of []objectstore.Info // of one topic, by version
 	flush := func() error {
@@ -182,7 +181,7 @@ func (s *sweeper) manifests(ctx context.Context) error {
 				s.out.Failed.Add(Item{Key: last.Key, Why: rerr.Error()})
 				return nil
 			}
-			// The last one says that the topic was deleted. It goes alone, a sweep after all others: one of those could revive the topic.
+			// The tombstone is deleted last, in a later sweep, because any older manifest could revive the topic.
 			if keep = 1; len(old) == 1 && !s.fresh(v.Since) && !s.fresh(last.Modified) {
 				return s.condemn(ctx, Item{Key: last.Key, Bytes: last.Size, Why: v.Condemned})
 			}
@@ -198,7 +197,7 @@ func (s *sweeper) manifests(ctx context.Context) error {
 			return nil
 		}
 		for _, o := range old[:len(old)-keep] {
-			item := Item{Key: o.Key, Bytes: o.Size, Why: "newer manifests have followed"}
+			item := Item{Key: o.Key, Bytes: o.Size, Why: "superseded manifest"}
 			if !o.Modified.IsZero() && s.o.Now.Sub(o.Modified) < min(s.o.Grace, manifestGrace) {
 				s.out.Waiting.Add(item)
 			} else if err := s.condemn(ctx, item); err != nil {
@@ -226,9 +225,9 @@ func (s *sweeper) manifests(ctx context.Context) error {
 	return flush()
 }
 
-// groups removes the places of consumer groups that newer ones have followed, and all of topics that were deleted.
+// groups deletes superseded consumer group backups, and all backups of deleted topics.
 func (s *sweeper) groups(ctx context.Context) error {
-	var newer [keepManifests]objectstore.Info // of the same topic, as far as there are some
+	var newer [keepManifests]objectstore.Info // sliding window of the last keys listed
 	remove := func(o objectstore.Info, why string, since time.Time) error {
 		item := Item{Key: o.Key, Bytes: o.Size, Why: why}
 		if s.fresh(since) || !o.Modified.IsZero() && s.o.Now.Sub(o.Modified) < min(s.o.Grace, manifestGrace) {
@@ -252,11 +251,11 @@ func (s *sweeper) groups(ctx context.Context) error {
 		if old.Key == "" || folder(old.Key) != folder(o.Key) {
 			return nil
 		}
-		return remove(old, "newer places of its consumer groups have followed", time.Time{})
+		return remove(old, "superseded consumer group backup", time.Time{})
 	})
 }
 
-// tell writes that a topic was deleted behind its newest manifest, if that does not say so: the bucket did not answer when it was deleted.
+// tell writes a removed topic's tombstone manifest if the bucket missed it during an outage.
 func (s *sweeper) tell(ctx context.Context, r manifest.Ref, v verdict) error {
 	if !v.Forgotten || s.o.DryRun {
 		return nil
@@ -271,7 +270,7 @@ func (s *sweeper) tell(ctx context.Context, r manifest.Ref, v verdict) error {
 
 func folder(key string) string { return key[:strings.LastIndexByte(key, '/')+1] }
 
-// condemn notes an object that goes, and removes those that were noted once they fill a request.
+// condemn queues an object for deletion and flushes the queue when it fills a request.
 func (s *sweeper) condemn(ctx context.Context, i Item) error {
 	if s.o.DryRun {
 		s.out.Removed.Add(i)

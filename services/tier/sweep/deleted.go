@@ -13,22 +13,21 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// RemoveDeleted deletes the objects of segments that have lain before the start of their range for the grace, once the topic's manifest beside them says so, and then forgets
-// them. Local copies go at once, see sweepLocal.
+// RemoveDeleted deletes the objects of expired segments and then their metadata. It waits for the grace period and for the bucket's manifest to record the expiry. sweepLocal deletes local replicas without waiting.
 func (s *Service) RemoveDeleted(ctx context.Context, t *metadata.Topic, start func(bucket string, r storage.RangeID) storage.Offset) error {
 	if s.topics.Clock() != "" {
 		return nil
 	}
 	var borrowed map[tiering.Name]bool
 	for _, r := range t.Ranges() {
-		before := uint32(0) // of the segments that may be forgotten
+		before := uint32(0) // segments below this seq can be removed from the metadata
 		for _, seg := range r.Closed {
 			if seg.DeleteTime() == 0 || seg.DeleteTime() > s.topics.Time()-storage.Time(s.cfg.Grace) || s.topics.Paused() {
 				break
 			}
 			if seg.Object != nil && seg.Object.Origin == nil && !s.buckets.Lost(seg.Object.Bucket) { // others are not ours to delete
 				if start(seg.Object.Bucket, r.ID) < seg.End.Next() {
-					break // a restore must find what was deleted there, not miss it
+					break // the manifest must record the expiry first, or a restore would report a hole
 				}
 				if borrowed == nil {
 					var err error
@@ -49,17 +48,17 @@ func (s *Service) RemoveDeleted(ctx context.Context, t *metadata.Topic, start fu
 			continue
 		}
 		_, err := s.deps.ControlPlane.Tier(ctx, &metadata.ForgetSegments{TopicName: t.Name, Topic: t.UID, Range: r.ID, BeforeSeq: before})
-		if err != nil && !errors.Is(err, storage.ErrConflict) { // the next look sees what has changed
+		if err != nil && !errors.Is(err, storage.ErrConflict) { // the next scan sees the change
 			return err
 		}
 	}
 	return nil
 }
 
-// deleteObject removes the object of a segment that the record condemns.
+// deleteObject deletes a segment's object if the metadata marks it for deletion.
 func (s *Service) deleteObject(ctx context.Context, seg *metadata.Segment) error {
 	if why, _ := s.topics.Condemned(metadata.Name{Segment: seg.ID, Attempt: seg.Object.Attempt}); why == "" {
-		return fmt.Errorf("object of segment %s is not condemned: %w", seg.ID, storage.ErrConflict)
+		return fmt.Errorf("object of segment %s is not marked for deletion: %w", seg.ID, storage.ErrConflict)
 	}
 	b, err := s.buckets.Of(ctx, seg)
 	if err != nil {

@@ -1,11 +1,8 @@
-// Package sweep looks through what a cluster has in its buckets and on this broker's disk, and removes what recorded facts condemn: objects of attempts that others have followed, of
-// deleted segments and topics, uploads in parts that nobody will complete, and manifests that newer ones have followed. What no fact speaks of is never
-// touched, only told: absence is no reason. A list of the store is a hint: what it hides is found by the next sweep.
+// Package sweep garbage-collects a cluster's buckets and this broker's disk. It deletes only what the metadata marks as obsolete: superseded uploads and manifests, deleted segments and topics, and abandoned multipart uploads. Objects that the metadata does not mention are reported and never deleted. Listings may be incomplete; a later sweep finds the rest.
 //
-// Every such fact makes the command that would make the object real refuse for ever, so no clock decides that race; the grace is courtesy to readers and to who has to look at a mistake.
-// While this broker's clock cannot be trusted, or tiering is paused, nothing is deleted from a bucket.
+// Once an object is obsolete, the metadata permanently rejects any command that would refer to it, so safety does not depend on clocks. The grace period protects in-flight reads and gives operators time to notice mistakes. Nothing is deleted from a bucket while the clock is untrusted or tiering is paused.
 //
-// Run owns the goroutines. A sweep that ends early, or two at once, cost nothing but time.
+// Run owns the goroutines. Interrupted and concurrent sweeps are safe.
 package sweep
 
 import (
@@ -28,9 +25,9 @@ import (
 
 // Config of a Service.
 type Config struct {
-	// Every is how often the buckets are looked through.
+	// Every is the interval between bucket sweeps.
 	Every time.Duration
-	// Grace is how long objects stay after a fact has condemned them.
+	// Grace is how long objects are kept after they are marked for deletion.
 	Grace time.Duration
 }
 
@@ -41,10 +38,10 @@ type ControlPlane interface {
 	Tier(context.Context, metadata.TierCommand) (*metadata.Segment, error)
 }
 
-// Disk is this broker's disk with its copies.
+// Disk gives access to this broker's segment replicas.
 type Disk interface {
 	List() ([]storage.SegmentID, error)
-	// Drop removes an own copy that a recorded fact condemns.
+	// Drop removes a replica that the metadata marks for deletion.
 	Drop(context.Context, storage.SegmentID) error
 }
 
@@ -57,7 +54,7 @@ type Deps struct {
 	Logger       *slog.Logger
 }
 
-// Service removes what is this broker's to remove.
+// Service performs this broker's share of garbage collection.
 type Service struct {
 	cfg     Config
 	deps    Deps
@@ -79,7 +76,7 @@ func (s *Service) Run(ctx context.Context) {
 	loops.Wait()
 }
 
-// sweepLoop removes what facts condemn in the buckets, on one broker at a time.
+// sweepLoop periodically sweeps the buckets while this broker leads the first metadata shard.
 func (s *Service) sweepLoop(ctx context.Context) {
 	for {
 		if pause.For(ctx, s.cfg.Every) != nil {
@@ -90,7 +87,7 @@ func (s *Service) sweepLoop(ctx context.Context) {
 		}
 		swept, err := s.Buckets(ctx, false)
 		if err != nil && ctx.Err() == nil {
-			s.log.WarnContext(ctx, "a bucket was not swept whole", "error", err)
+			s.log.WarnContext(ctx, "bucket sweep did not complete", "error", err)
 		}
 		for _, r := range swept {
 			if r.Fault != "" {
@@ -106,13 +103,11 @@ func (s *Service) sweepLoop(ctx context.Context) {
 type Swept struct {
 	Bucket string
 	Report
-	// Fault is why it was not looked through, or not whole.
+	// Fault is the error that ended the sweep early, if any.
 	Fault string
 }
 
-// Buckets looks through the buckets that this cluster writes to or has written to, and removes what facts condemn; a dry run only tells. One that does not answer keeps no other
-// from it: what was found is returned with the error.
-// Errors: storage.ErrUnavailable (a bucket does not answer, or there is none), storage.ErrConflict (another copy of this cluster has the bucket, the clock cannot be trusted, or tiering is paused).
+// Buckets deletes obsolete objects from all of the cluster's buckets; a dry run only reports them. A failing bucket does not stop the others, and results are returned along with the error. Errors: storage.ErrUnavailable (a bucket is unreachable, or none is configured), storage.ErrConflict (a clone owns the bucket, the clock is untrusted, or tiering is paused).
 func (s *Service) Buckets(ctx context.Context, dryRun bool) (out []Swept, err error) {
 	if err := s.mayDelete(); err != nil && !dryRun {
 		return nil, err
@@ -160,7 +155,7 @@ func (s *Service) sweepOne(ctx context.Context, url string, dryRun bool) (none R
 	return sweepBucket(ctx, b, options{Cluster: s.buckets.Cluster, Judge: judge, JudgeTopic: s.judgeTopic, Grace: s.cfg.Grace, Now: time.Now(), DryRun: dryRun})
 }
 
-// judge says what the metadata as applied here has on the name of an object. What it condemns is condemned for ever, however old this view is.
+// judge classifies an object from cached metadata. Staleness is safe because deletion marks are permanent.
 func (s *Service) judge(n tiering.Name) verdict {
 	if v := s.condemned(metadata.Name{Segment: n.Segment, Attempt: n.Attempt}); v.Condemned != "" {
 		v.Held = s.expired(n)
@@ -174,7 +169,7 @@ func (s *Service) judge(n tiering.Name) verdict {
 	return verdict{Live: seg != nil && seg.Base == n.Base && seg.Attempt >= n.Attempt}
 }
 
-// expired reports whether a name is of the object of a segment that retention has condemned: it goes behind the manifest that says so, see RemoveDeleted.
+// expired reports whether the obsolete key n is still a segment's current object. RemoveDeleted deletes those, after the manifest is updated.
 func (s *Service) expired(n tiering.Name) bool {
 	t := s.topics.Active(n.Segment.Range.Topic)
 	if t == nil {
@@ -184,7 +179,7 @@ func (s *Service) expired(n tiering.Name) bool {
 	return seg != nil && seg.Object != nil && seg.Object.Origin == nil && buckets.Name(seg) == n
 }
 
-// judgeTopic is judge for a topic as a whole.
+// judgeTopic is classifyObject for a whole topic.
 func (s *Service) judgeTopic(uid storage.TopicUID) verdict {
 	return s.condemned(metadata.Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, OfTopic: true})
 }
@@ -202,10 +197,10 @@ func (s *Service) condemned(n metadata.Name) (v verdict) {
 	return v
 }
 
-// mayDelete is storage.ErrConflict with the reason while nothing may be deleted from buckets: this broker's clock is wrong, or somebody may be copying what is there.
+// mayDelete returns storage.ErrConflict if the clock is untrusted or tiering is paused, when an operator may be copying the bucket.
 func (s *Service) mayDelete() error {
 	if s.topics.Paused() {
-		return fmt.Errorf("tiering is paused, and nothing is deleted from buckets: malachi tiering resume: %w", storage.ErrConflict)
+		return fmt.Errorf("cannot delete from buckets while tiering is paused: run `malachi tiering resume`: %w", storage.ErrConflict)
 	}
 	if why := s.topics.Clock(); why != "" {
 		return fmt.Errorf("clock_skew: %s: nothing is expired or deleted: %w", why, storage.ErrConflict)
@@ -213,13 +208,13 @@ func (s *Service) mayDelete() error {
 	return nil
 }
 
-// localEvery is how often this broker looks through its own copies for what facts condemn.
+// Bounds for the interval between local sweeps.
 const (
 	localEvery  = 30 * time.Second
-	localLatest = 10 * time.Minute // with very many copies
+	localLatest = 10 * time.Minute // with very many replicas
 )
 
-// sweepLocalLoop removes what facts condemn on this broker's disk. It waits for no bucket.
+// sweepLocalLoop periodically sweeps this broker's disk, independently of the buckets.
 func (s *Service) sweepLocalLoop(ctx context.Context) {
 	for wait := localEvery; pause.For(ctx, wait) == nil; {
 		began := time.Now()
@@ -228,11 +223,11 @@ func (s *Service) sweepLocalLoop(ctx context.Context) {
 	}
 }
 
-// sweepLocal removes own copies of segments that facts condemn. A name of which nothing is recorded stays (INV-R8).
+// sweepLocal deletes local replicas that are marked for deletion. Unknown files are kept (INV-R8).
 func (s *Service) sweepLocal(ctx context.Context) {
 	here, err := s.deps.Disk.List()
 	if err != nil {
-		s.log.WarnContext(ctx, "own copies cannot be listed", "error", err)
+		s.log.WarnContext(ctx, "failed to list local replicas", "error", err)
 		return
 	}
 	for _, id := range here {
@@ -242,15 +237,15 @@ func (s *Service) sweepLocal(ctx context.Context) {
 		}
 		if err := s.deps.Disk.Drop(ctx, id); err != nil {
 			if ctx.Err() == nil {
-				s.log.WarnContext(ctx, "a condemned copy was not removed", "segment", id.String(), "why", why, "error", err)
+				s.log.WarnContext(ctx, "failed to remove an obsolete replica", "segment", id.String(), "why", why, "error", err)
 			}
 			continue
 		}
-		s.log.DebugContext(ctx, "copy removed", "segment", id.String(), "why", why)
+		s.log.DebugContext(ctx, "replica removed", "segment", id.String(), "why", why)
 	}
 }
 
-// deleting reports whether a segment's topic is being removed: its coordinator does that, in its order.
+// deleting reports whether a segment's topic is being deleted, in which case its coordinator removes the replicas.
 func (s *Service) deleting(id storage.SegmentID) bool {
 	t, ok := s.topics.CachedTopicByUID(id.Range.Topic)
 	return ok && t.State == metadata.TopicDeleting

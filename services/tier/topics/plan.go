@@ -6,13 +6,12 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// Plan is what is to be done with a topic's segments now, and, unless it is to be terse, why the others stay where they are.
+// Plan returns the tiering actions that are due for a topic. terse omits the explanations.
 func (v *View) Plan(t *metadata.Topic, terse bool) tiering.Plan {
 	return tiering.Make(tiering.Input{Now: v.Time(), ClockTrusted: v.Clock() == "", Policy: v.Policy(t), Ranges: Ranges(t, nil), Terse: terse})
 }
 
-// Preview is what there would be to do with a topic's segments if it were kept by a policy, what follows from uploads included. The clock is taken for
-// right: what it keeps from being deleted now goes later.
+// Preview returns the actions that policy p would cause, including evictions after the uploads. It assumes a trusted clock, because an untrusted one only delays deletions.
 func (v *View) Preview(t *metadata.Topic, p tiering.Policy) tiering.Plan {
 	in := tiering.Input{Now: v.Time(), ClockTrusted: true, Policy: v.Whole(p), Ranges: Ranges(t, nil)}
 	var uploads []tiering.Action
@@ -33,7 +32,7 @@ func (v *View) Preview(t *metadata.Topic, p tiering.Policy) tiering.Plan {
 	return then
 }
 
-// Ranges are a topic's ranges as the planner wants them. local says how many local copies of a closed segment count; nil: those that are wanted.
+// Ranges converts a topic's ranges to planner input. local returns a sealed segment's replica count; nil uses the target count.
 func Ranges(t *metadata.Topic, local func(*metadata.Segment) int) []tiering.Range {
 	if local == nil {
 		local = func(seg *metadata.Segment) int { return int(seg.LocalWanted) }

@@ -1,5 +1,4 @@
-// Package topics is what the jobs of the tiers know of the cluster's topics: the record as it was applied on this broker, what policies say of it, and which part of the work is this
-// broker's. It changes nothing, and keeps nothing that a crash could lose.
+// Package topics gives the tiered storage jobs a read-only view of the cached metadata: topics, their resolved policies, and which work belongs to this broker.
 package topics
 
 import (
@@ -16,7 +15,7 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// ControlPlane is the metadata as it was last applied here.
+// ControlPlane provides the cached metadata.
 type ControlPlane interface {
 	Vnodes() []uint32
 	Leader(vnode uint32) bool
@@ -24,7 +23,7 @@ type ControlPlane interface {
 	CachedTopics(vnode uint32) []*metadata.Topic
 	CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool)
 	CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error)
-	// Condemned is the fact by which a name is of nothing that lives, for ever; empty: none is known.
+	// Condemned returns why and since when a name is permanently obsolete, or "" if that is not known.
 	Condemned(metadata.Name) (why string, since storage.Time)
 	CachedState() *root.State
 	Watch() *watch.Watcher
@@ -34,31 +33,31 @@ type ControlPlane interface {
 type View struct {
 	ControlPlane
 	Self storage.BrokerID
-	// Bucket is the URL of the bucket of all topics whose policy names none. Empty: those are not tiered.
+	// Bucket is the URL of the default bucket. If empty, only topics whose policy names a bucket are tiered.
 	Bucket string
-	// ProducerExpiry is how long the newest sealed segment of a range keeps its local copies.
+	// ProducerExpiry is how long a range's latest sealed segment stays local.
 	ProducerExpiry time.Duration
-	// PolicyOf is a topic's policy; ProducerExpiry is filled in here.
+	// PolicyOf returns a topic's policy, without the broker's defaults.
 	PolicyOf func(*metadata.Topic) tiering.Policy
-	// Clock says why this broker's clock is not to be trusted, or nothing.
+	// Clock returns the reason to distrust this broker's clock, or "".
 	Clock func() string
-	// Gone reports whether a broker is not there now.
+	// Gone reports whether a broker is down.
 	Gone func(storage.BrokerID) bool
 }
 
-// Time is the time as the record has it.
+// Time returns the current time as a metadata timestamp.
 func (v *View) Time() storage.Time { return storage.Time(time.Now().UnixNano()) }
 
-// Paused reports whether uploads, evictions and retention are stopped by an operator. Reads go on.
+// Paused reports whether an operator has paused uploads, eviction and retention. Reads are unaffected.
 func (v *View) Paused() bool { return v.CachedState().TieringPaused }
 
-// Place is where the bucket of a URL lies now.
+// Place resolves a bucket URL to its current location.
 func (v *View) Place(url string) root.Place { return v.CachedState().Place(url) }
 
-// Policy is a topic's policy with this broker's values where it names none.
+// Policy returns a topic's policy with this broker's defaults applied.
 func (v *View) Policy(t *metadata.Topic) tiering.Policy { return v.Whole(v.PolicyOf(t)) }
 
-// Whole is a policy with this broker's values where it names none.
+// Whole applies this broker's defaults to p.
 func (v *View) Whole(p tiering.Policy) tiering.Policy {
 	p.ProducerExpiry = v.ProducerExpiry
 	p.Bucket = cmp.Or(p.Bucket, v.Bucket)
@@ -68,7 +67,7 @@ func (v *View) Whole(p tiering.Policy) tiering.Policy {
 	return p
 }
 
-// All are the topics that live.
+// All iterates over the active topics.
 func (v *View) All() iter.Seq[*metadata.Topic] {
 	return func(yield func(*metadata.Topic) bool) {
 		for _, vnode := range v.Vnodes() {
@@ -81,7 +80,7 @@ func (v *View) All() iter.Seq[*metadata.Topic] {
 	}
 }
 
-// Closed are the closed segments of a topic, range by range.
+// Closed iterates over a topic's sealed and abandoned segments, range by range.
 func Closed(t *metadata.Topic) iter.Seq[*metadata.Segment] {
 	return func(yield func(*metadata.Segment) bool) {
 		for _, r := range t.Ranges() {
@@ -94,25 +93,25 @@ func Closed(t *metadata.Topic) iter.Seq[*metadata.Segment] {
 	}
 }
 
-// Active is a topic that lives, or nil.
+// Active returns the topic if it is active, or nil.
 func (v *View) Active(uid storage.TopicUID) *metadata.Topic {
 	t, _ := v.CachedActiveTopic(uid)
 	return t
 }
 
-// Leads reports whether this broker decides about a topic.
+// Leads reports whether this broker is the topic's coordinator.
 func (v *View) Leads(uid storage.TopicUID) bool {
 	b, ok := v.CoordinatorOf(uid)
 	return ok && b == v.Self
 }
 
-// LeadsCluster reports whether this broker does what one broker does for all: it leads the first vnode.
+// LeadsCluster reports whether this broker leads the first metadata shard, and so runs cluster-wide jobs.
 func (v *View) LeadsCluster() bool {
 	vs := v.Vnodes()
 	return len(vs) > 0 && v.Leader(slices.Min(vs))
 }
 
-// Holder is the first broker with a copy of a segment that is there; 0: there is none.
+// Holder returns the first live broker in a segment's replica set, or 0.
 func (v *View) Holder(seg *metadata.Segment) storage.BrokerID {
 	for _, b := range seg.Replicas {
 		if b == v.Self || !v.Gone(b) {
@@ -122,14 +121,13 @@ func (v *View) Holder(seg *metadata.Segment) storage.BrokerID {
 	return 0
 }
 
-// LookEvery is how often changes are looked at.
+// LookEvery is how often changed topics are scanned.
 const LookEvery = time.Second
 
-// FullEvery is how often all topics are looked at, changed or not: time passes.
+// FullEvery is how often all topics are scanned, for time-based actions.
 const FullEvery = 30 * time.Second
 
-// Each calls fn for every topic that changed since the last look, and now and then for all, until ctx ends. It looks every LookEvery, so that a topic that changes all the time is
-// planned once for many changes. also, if not nil, is called after each look, and when wake says so.
+// Each calls fn for changed topics every PollInterval, which coalesces changes, and for all topics every FullScanInterval, until ctx is done. also, if not nil, is called after each scan and on each wake.
 func (v *View) Each(ctx context.Context, fn func(context.Context, *metadata.Topic), also func(context.Context), wake <-chan struct{}) {
 	w := v.Watch()
 	defer w.Close()

@@ -13,9 +13,9 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// bring uploads a copy of a segment under a new name and records it.
+// bring uploads a segment under a new key and records the object in the metadata.
 func (s *Service) bring(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment, p tiering.Policy, file io.ReaderAt, size int64) error {
-	// Only the command's own success says that the name is ours. After one without an answer the next look raises the attempt again.
+	// Only a successful command reserves the key. After an unknown outcome, the retry raises the attempt again.
 	claimed, err := s.deps.ControlPlane.Tier(ctx, &metadata.RaiseAttempt{TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Expect: seg.Attempt, Renew: seg.Object != nil})
 	if err != nil {
 		return err
@@ -40,7 +40,7 @@ func (s *Service) bring(ctx context.Context, b *buckets.Bucket, t *metadata.Topi
 	})
 }
 
-// stays is storage.ErrConflict if uploads were paused while one ran, or its bucket lies elsewhere by now: whoever moves a bucket pauses first, and has counted what is there.
+// stays returns storage.ErrConflict if tiering was paused or the bucket moved during the upload, because a move may have missed the new object.
 func (s *Service) stays(ctx context.Context, b *buckets.Bucket, url string) error {
 	st, err := s.deps.ControlPlane.ReadState(ctx)
 	if err != nil {
@@ -53,7 +53,7 @@ func (s *Service) stays(ctx context.Context, b *buckets.Bucket, url string) erro
 	return err
 }
 
-// record records an object that is in its bucket. The same command again is answered the same, so it is repeated until there is an answer.
+// record proposes the idempotent cmd until it gets a definite result.
 func (s *Service) record(ctx context.Context, cmd *metadata.MarkTiered) error {
 	for {
 		_, err := s.deps.ControlPlane.Tier(ctx, cmd)
@@ -66,7 +66,7 @@ func (s *Service) record(ctx context.Context, cmd *metadata.MarkTiered) error {
 	}
 }
 
-// Copy is an upload of a segment from the object that it has, wherever that lies.
+// Copy uploads a segment to b from its existing object, in any bucket.
 func (s *Service) Copy(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment, p tiering.Policy) error {
 	file, err := s.buckets.Open(ctx, seg)
 	if err != nil {

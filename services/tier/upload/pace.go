@@ -10,36 +10,33 @@ import (
 )
 
 const (
-	// paceLeast is how many bytes a second are read for uploads at least while records are written. Each byte is read twice, once to verify it and once to
-	// send it, so half of it arrives in the bucket.
+	// paceLeast is the minimum read rate in bytes per second. Each byte is read twice, to verify and to send, so upload throughput is half of it.
 	paceLeast = 32 << 20
-	// paceShare is how much faster than records are written uploads read. Four times is twice the bytes: a backlog shrinks under any load.
+	// paceShare is the read rate as a multiple of the produce rate. Uploads run at twice the produce rate, so a backlog shrinks under any load.
 	paceShare = 4
-	// paceEvery is between two looks at what was written; paceQuiet is without a record until nobody is taken to wait.
+	// The limit is recomputed every rateUpdateInterval, and lifted after idleAfter without appends.
 	paceEvery = time.Second
 	paceQuiet = 10 * time.Second
-	// paceStep is the shortest wait: shorter ones are saved up.
+	// paceStep is the shortest sleep. Shorter delays accumulate.
 	paceStep = 4 * time.Millisecond
 )
 
-// pace holds uploads back while records are written, because both need the same processors and often the same disk. An upload has time, a producer waits.
-// So uploads read as fast as they must to keep up, and as fast as they can only if nobody writes or the disk needs the room. It does not look at how long
-// producers wait: that says more about the disk than about uploads, and would let them starve on a slow one.
+// pace rate-limits uploads, which compete with producers for CPU and disk. It allows enough to keep up, and lifts the limit when the broker is idle or low on disk space. It ignores produce latency, which mostly reflects the disk and would starve uploads on a slow one.
 type pace struct {
 	appended func() uint64 // bytes of records written here so far
-	room     func() uint64 // bytes that the disk needs back
+	room     func() uint64 // disk space to free, in bytes
 	now      func() time.Time
 
 	mu     sync.Mutex
 	looked time.Time
 	seen   uint64
-	wrote  time.Time // when a look last found new records
-	speed  float64   // of the records, bytes a second, smoothed
-	most   float64   // bytes a second for all uploads together; 0: no bound
-	paid   time.Time // until when the bytes that were taken last
+	wrote  time.Time // as observed by updateRate
+	speed  float64   // smoothed produce rate, in bytes per second
+	most   float64   // bytes per second for all uploads; 0 is unlimited
+	paid   time.Time // when earlier reservations end
 }
 
-// take is how long to wait before n more bytes are read.
+// take accounts for reading n bytes and returns how long to wait first.
 func (p *pace) take(n int) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -61,7 +58,7 @@ func (p *pace) take(n int) time.Duration {
 	return wait
 }
 
-// look sets the bound by what was written since the last look. Called with mu held.
+// look recomputes the limit from the recent produce rate. Called with mu held.
 func (p *pace) look(now time.Time) {
 	total := p.appended()
 	speed := float64(total-p.seen) / now.Sub(p.looked).Seconds()
@@ -76,14 +73,14 @@ func (p *pace) look(now time.Time) {
 	}
 }
 
-// paced is a file that is read no faster than the pace allows. It lives as long as one upload, hence its context.
+// paced rate-limits reads of a file. It holds a context because it lives for one upload.
 type paced struct {
 	ctx  context.Context
 	file io.ReaderAt
 	pace *pace
 }
 
-// Paced is a file that is read no faster than uploads may read now, until ctx ends.
+// Paced wraps file so that reads share the upload rate limit and fail once ctx is done.
 func (s *Service) Paced(ctx context.Context, file io.ReaderAt) io.ReaderAt {
 	return paced{ctx, file, &s.pace}
 }

@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// TestPace: uploads go at a bounded speed while records are written, fast enough to catch up, and freely when nobody writes or the disk is short.
+// Uploads are limited but catch up under load, and are unlimited when idle or low on disk space.
 func TestPace(t *testing.T) {
 	for _, c := range []struct {
 		name          string
@@ -41,7 +41,6 @@ func TestPace(t *testing.T) {
 	}
 }
 
-// TestPaceIsShared: two uploads together get what one gets.
 func TestPaceIsShared(t *testing.T) {
 	now, written := time.Unix(1, 0), uint64(1)
 	p := pace{appended: func() uint64 { written++; return written }, room: func() uint64 { return 0 }, now: func() time.Time { return now }}

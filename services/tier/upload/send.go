@@ -17,7 +17,7 @@ import (
 type Job struct {
 	Cluster storage.ClusterID
 	Name    tiering.Name
-	// End, Bytes and Digest are what is recorded of the segment's data: header and batches.
+	// End, Bytes and Digest come from the metadata and cover the header and batches.
 	End          storage.End
 	Bytes        int64
 	Digest       storage.Digest
@@ -32,11 +32,7 @@ type Result struct {
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Send uploads the copy in file, of size bytes with its footer. The copy is read once and verified whole: every batch, the chain of the headers; the
-// footer is not read but made anew, and sent so. The checksum that the store must confirm is of these verified bytes, so what is sent later from a file that has
-// rotted meanwhile is refused by the store, or found before an upload in parts is completed (INV-T13). Memory does not grow with the size. When it
-// returns nil the object is durable. Errors: storage.ErrCorrupt (the copy is not what is recorded), or objectstore's, of which those that are
-// objectstore.Unknown may have left the object: the name is used up in any case but ErrExists, which says that another upload has had it.
+// Send uploads a segment file of size bytes, including its footer, without buffering it. It first verifies every batch and the digest, and recomputes the footer. The store must confirm the checksum of these verified bytes, so later corruption of the file fails the upload (INV-T13). On success the object is durable. Errors: storage.ErrCorrupt (the file does not match the metadata), or objectstore's. After an objectstore.Unknown error the object may exist, and ErrExists means that another upload used the key. A key must not be reused.
 func Send(ctx context.Context, b objectstore.Bucket, file io.ReaderAt, size int64, job Job) (Result, error) {
 	key := job.Name.Key(job.Cluster)
 	content, err := verified(ctx, file, size, job)
@@ -52,7 +48,7 @@ func Send(ctx context.Context, b objectstore.Bucket, file io.ReaderAt, size int6
 	return Result{Key: key, Bytes: size}, nil
 }
 
-// verified is the copy as a content whose checksum is of what was verified.
+// verified verifies the file against job and returns its content with the checksum of the verified bytes.
 func verified(ctx context.Context, file io.ReaderAt, size int64, job Job) (objectstore.Content, error) {
 	h, raw, err := segment.ReadHeader(file)
 	if err != nil {
@@ -71,7 +67,7 @@ func verified(ctx context.Context, file io.ReaderAt, size int64, job Job) (objec
 		return objectstore.Content{}, err
 	}
 	if t.End != job.End || t.Pos != job.Bytes || t.Digest != job.Digest {
-		return objectstore.Content{}, fmt.Errorf("the file holds data up to %d, %d bytes with digest %016x; recorded are %d, %d and %016x: %w",
+		return objectstore.Content{}, fmt.Errorf("the file ends at offset %d with %d bytes and digest %016x, but the metadata has %d, %d and %016x: %w",
 			t.End, t.Pos, uint64(t.Digest), job.End, job.Bytes, uint64(job.Digest), storage.ErrCorrupt)
 	}
 	footer := t.Footer()
@@ -82,7 +78,7 @@ func verified(ctx context.Context, file io.ReaderAt, size int64, job Job) (objec
 	return objectstore.Content{Bytes: &renewed{file, t.Pos, footer}, Size: size, CRC32C: sum}, nil
 }
 
-// renewed is a file with the footer that its batches give: its own may have rotted.
+// renewed replaces a file's possibly corrupt footer with a recomputed one.
 type renewed struct {
 	file   io.ReaderAt
 	data   int64 // bytes before the footer

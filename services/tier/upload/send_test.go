@@ -52,8 +52,7 @@ func stored(t *testing.T, s *memstore.Store, job Job) []byte {
 	return b
 }
 
-// TestUploadedIsWhatIsRecorded: the object is the file, byte for byte, also if the file's own footer has rotted; and of a copy that differs from the record in any
-// other byte or number, nothing is stored.
+// The object equals the file, with a corrupt footer repaired. Any other mismatch stores nothing.
 func TestUploadedIsWhatIsRecorded(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T13")
 	file, job := sealed(t, 5)
@@ -108,8 +107,7 @@ func (r *rotting) ReadAt(p []byte, off int64) (int, error) {
 	return n, err
 }
 
-// TestBytesThatRotBeforeTheyAreSent: what was verified is what must arrive. A copy that rots between the two readings is found by whoever confirms the
-// checksum, and no object is left.
+// The file changes between verification and sending. The checksum catches it and no object remains.
 func TestBytesThatRotBeforeTheyAreSent(t *testing.T) {
 	inv.Covers(t, "INV-T13")
 	file, job := sealed(t, 5)
@@ -124,7 +122,7 @@ func TestBytesThatRotBeforeTheyAreSent(t *testing.T) {
 	}
 }
 
-// TestNameIsUsedOnce: a second upload under a name that has an object of other bytes is told so and changes nothing; with the same bytes it is the same upload.
+// Different content under the same key fails; identical content succeeds.
 func TestNameIsUsedOnce(t *testing.T) {
 	inv.Covers(t, "INV-T3")
 	file, job := sealed(t, 3)
@@ -140,7 +138,7 @@ func TestNameIsUsedOnce(t *testing.T) {
 	}
 }
 
-// TestHostileStore: whatever a store does, an upload that says it succeeded has left the very bytes, and one that fails has left nothing, or nothing else.
+// A successful upload leaves the exact bytes. A failed one leaves those or nothing.
 func TestHostileStore(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T9")
 	file, job := sealed(t, 3)
@@ -173,7 +171,6 @@ func TestHostileStore(t *testing.T) {
 	}
 }
 
-// TestRenewedFooter: a file with another footer reads like a file, whatever pieces are asked for.
 func TestRenewedFooter(t *testing.T) {
 	whole := []byte("header and batches, then a footer")
 	r := &renewed{file: bytes.NewReader(append(bytes.Clone(whole[:20]), "rotten       "...)), data: 20, footer: whole[20:]}

@@ -1,10 +1,8 @@
-// Package upload brings sealed segments into buckets. A broker that holds a copy uploads it by itself: it claims the next name with a command (the attempt), uploads, and records the object
-// with another one, which is refused if somebody has claimed a later name meanwhile. So nobody gives orders, and a deposed uploader is known by its attempt.
+// Package upload copies sealed segments to object storage. A broker with a replica acts on its own: it reserves the next attempt number in the metadata, uploads under that key, and records the object. The last step fails if a later attempt exists, which fences a superseded uploader.
 //
-// Send is one upload. What it promises is that the object, if it says so, is whole and durable and holds exactly the bytes that are recorded. An upload that was not recorded leaves an
-// object that its attempt condemns, and a sweep removes it: a crash at any point needs nothing but another look.
+// After a successful Send, the object is complete, durable and matches the metadata. An unrecorded upload is superseded by the next attempt and garbage-collected, so a crash needs no recovery.
 //
-// Run owns the goroutines. No mutex is held over I/O.
+// Run owns the goroutines. No mutex is held during I/O.
 package upload
 
 import (
@@ -30,19 +28,19 @@ import (
 // ControlPlane records attempts and objects.
 type ControlPlane interface {
 	Tier(context.Context, metadata.TierCommand) (*metadata.Segment, error)
-	// ReadState is what is cluster-wide as of everything that was decided before the call.
+	// ReadState is a linearizable read of the cluster state.
 	ReadState(context.Context) (*root.State, error)
 }
 
-// Disk is this broker's disk with its copies.
+// Disk gives access to this broker's segment replicas.
 type Disk interface {
-	// OpenCopy opens the own copy of a sealed segment, with its footer, until done is called.
+	// OpenCopy opens a sealed local replica, including its footer, until done is called.
 	OpenCopy(storage.SegmentID) (file io.ReaderAt, size int64, done func(), err error)
-	// Check reads the own copy of a sealed segment whole and compares it with the record.
+	// Check verifies a sealed local replica against the metadata.
 	Check(*metadata.Segment) error
-	// Damaged is told of an own copy that did not verify. It does not block.
+	// Damaged reports a corrupt local replica. It does not block.
 	Damaged(storage.SegmentID)
-	// Appended is how many bytes of records were written since the start, and Room how many the disk needs back.
+	// Appended returns the bytes appended since startup, and Room the disk space to free.
 	Appended() uint64
 	Room() uint64
 }
@@ -53,12 +51,12 @@ type Deps struct {
 	Buckets      *buckets.Buckets
 	ControlPlane ControlPlane
 	Disk         Disk
-	// Explain returns nil once a restore learns from a bucket what an object of a segment is: until then nothing of it may be stored there.
+	// Explain makes sure that the bucket has a manifest for the segment. It must succeed before the upload.
 	Explain func(context.Context, *buckets.Bucket, *metadata.Topic, *metadata.Segment) error
 	Logger  *slog.Logger
 }
 
-// Service uploads what is this broker's to upload.
+// Service uploads the segments that this broker is responsible for.
 type Service struct {
 	deps    Deps
 	log     *slog.Logger
@@ -82,15 +80,15 @@ func New(deps Deps) *Service {
 const (
 	// most is how many uploads run at a time on this broker.
 	most = 2
-	// takeOver is how long a segment waits for the first holder of a copy before the next one uploads it, beside a second for each MiB that it has.
+	// takeOver, plus one second per MiB, is how long each replica waits for the previous one to upload.
 	takeOver = 15 * time.Minute
-	// Most is when an upload is given up, to begin again under a new name.
+	// Most limits one upload attempt.
 	Most = 6 * time.Hour
-	// recordPause is between two tries to record an object.
+	// recordPause is the delay between attempts to record an object.
 	recordPause = time.Second
-	// refusedPause is how long a topic waits whose objects the store does not take.
+	// refusedPause is the delay for a topic whose objects the store rejects.
 	refusedPause = time.Minute
-	// rottenFirst and rottenLast bound how long a copy that does not verify waits for the next try. It may have been healed.
+	// Backoff bounds for retrying a corrupt replica, which may have been repaired.
 	rottenFirst, rottenLast = time.Minute, time.Hour
 )
 
@@ -100,14 +98,14 @@ type job struct {
 	seg   *metadata.Segment
 }
 
-// Run uploads what the plan wants in a bucket and this broker has to bring there, until ctx ends.
+// Run uploads segments until ctx is done.
 func (s *Service) Run(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
 	s.topics.Each(ctx, func(_ context.Context, t *metadata.Topic) { s.wantUploads(t) }, func(ctx context.Context) { s.startUploads(ctx, &running) }, s.queue.freed)
 }
 
-// wantUploads notes which segments of a topic are to be uploaded, as far as a copy is here.
+// wantUploads recomputes which of a topic's local segments need uploading.
 func (s *Service) wantUploads(t *metadata.Topic) {
 	u := &s.queue
 	before := u.wanted[t.UID]
@@ -143,7 +141,7 @@ func (s *Service) wantUploads(t *metadata.Topic) {
 // startUploads begins as many uploads as may run, oldest seal first.
 func (s *Service) startUploads(ctx context.Context, running *sync.WaitGroup) {
 	u, now := &s.queue, time.Now()
-	if s.topics.Paused() { // what is wanted was found out before
+	if s.topics.Paused() { // the queue may predate the pause
 		return
 	}
 	for _, j := range s.dueUploads(now) {
@@ -165,7 +163,7 @@ func (s *Service) startUploads(ctx context.Context, running *sync.WaitGroup) {
 	}
 }
 
-// dueUploads are the uploads that could begin now, oldest seal first, of each topic no more than may run at all.
+// dueUploads returns the uploads that can start, oldest first, with at most maxConcurrent per topic.
 func (s *Service) dueUploads(now time.Time) (due []job) {
 	u := &s.queue
 	u.mu.Lock()
@@ -179,8 +177,8 @@ func (s *Service) dueUploads(now time.Time) (due []job) {
 		}
 		delete(u.refused, uid)
 		taken := 0
-		record := s.topics.Active(uid) // the list may be of a moment ago
-		if record == nil {             // no change of it is told any more
+		record := s.topics.Active(uid) // the queue may be stale
+		if record == nil {             // deleted topics are no longer scanned
 			for _, j := range jobs {
 				u.forget(j.seg.ID)
 			}
@@ -204,8 +202,7 @@ func (s *Service) dueUploads(now time.Time) (due []job) {
 	return due
 }
 
-// myTurn reports whether this broker is the one to upload a segment: the first of its holders that is there, and each further one once the others have had
-// their time. Two that think so at once cost an upload and nothing else: the later attempt wins.
+// myTurn reports whether this broker should upload a segment: it is the first live replica, or the earlier ones have timed out. Concurrent uploaders are safe, because the later attempt wins.
 func (s *Service) myTurn(seg *metadata.Segment, now time.Time) bool {
 	before := 0
 	for _, b := range seg.Replicas {
@@ -220,13 +217,13 @@ func (s *Service) myTurn(seg *metadata.Segment, now time.Time) bool {
 	return before == 0 || now.Sub(s.queue.since[seg.ID]) > time.Duration(before)*patience
 }
 
-// uploadOne uploads a segment and records its object. False: it is not done.
+// uploadOne uploads a segment, records its object, and reports whether it succeeded.
 func (s *Service) uploadOne(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment, p tiering.Policy) bool {
 	ctx, cancel := context.WithTimeout(ctx, Most)
 	defer cancel()
 	file, size, done, err := s.deps.Disk.OpenCopy(seg.ID)
-	if errors.Is(err, storage.ErrUnavailable) { // a moment after the seal: the next look finds it
-		s.log.DebugContext(ctx, "own copy is not finished yet", "segment", seg.ID.String())
+	if errors.Is(err, storage.ErrUnavailable) { // not yet sealed locally; the next scan retries
+		s.log.DebugContext(ctx, "local replica is not sealed yet", "segment", seg.ID.String())
 		return false
 	}
 	if err == nil {
@@ -238,36 +235,36 @@ func (s *Service) uploadOne(ctx context.Context, b *buckets.Bucket, t *metadata.
 		b.Writes.Reset()
 	case ctx.Err() != nil:
 	case errors.Is(err, storage.ErrConflict), errors.Is(err, storage.ErrUnknownSegment), errors.Is(err, storage.ErrTopicNotFound):
-		s.log.DebugContext(ctx, "upload was overtaken", "segment", seg.ID.String(), "error", err)
-	case errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, objectstore.ErrUnavailable) && s.deps.Disk.Check(seg) != nil: // else the store has damaged it
-		s.log.WarnContext(ctx, "own copy does not verify: it is healed before it is uploaded", "segment", seg.ID.String(), "error", err)
+		s.log.DebugContext(ctx, "upload was superseded", "segment", seg.ID.String(), "error", err)
+	case errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, objectstore.ErrUnavailable) && s.deps.Disk.Check(seg) != nil: // otherwise the store corrupted it
+		s.log.WarnContext(ctx, "local replica is corrupt; it will be repaired before upload", "segment", seg.ID.String(), "error", err)
 		s.deps.Disk.Damaged(seg.ID)
 		s.queue.setBack(seg.ID, time.Now(), err)
-	case errors.Is(err, objectstore.ErrInvalid): // such as a storage class that its policy names: others of the same bucket go on
+	case errors.Is(err, objectstore.ErrInvalid): // such as an unknown storage class; other topics continue
 		s.queue.refuse(t.UID, time.Now().Add(refusedPause))
 		b.Writes.SetError(err)
-		s.log.WarnContext(ctx, "the store does not take a segment as its policy wants it", "topic", t.Name, "segment", seg.ID.String(), "bucket", b.URL, "error", err)
+		s.log.WarnContext(ctx, "the store rejected an upload; check the topic's policy", "topic", t.Name, "segment", seg.ID.String(), "bucket", b.URL, "error", err)
 	default:
 		b.Writes.Trip(time.Now(), err)
-		s.log.WarnContext(ctx, "segment is not in its bucket yet", "topic", t.Name, "segment", seg.ID.String(), "bucket", b.URL, "error", err)
+		s.log.WarnContext(ctx, "segment upload failed", "topic", t.Name, "segment", seg.ID.String(), "bucket", b.URL, "error", err)
 	}
 	return err == nil
 }
 
-// queue is what this broker uploads and is to upload. The loop alone uses wanted, since and told.
+// queue tracks pending and running uploads. The Run loop owns the fields above mu.
 type queue struct {
 	wanted map[storage.TopicUID][]job // by topic, oldest seal first
 	since  map[storage.SegmentID]time.Time
-	told   time.Time // when it was last said that a bucket cannot be used
+	told   time.Time // about an unusable bucket
 
 	mu      sync.Mutex
 	busy    map[storage.SegmentID]*buckets.Bucket
-	refused map[storage.TopicUID]time.Time       // until when those wait whose objects the store does not take as they are
-	rotten  map[storage.SegmentID]*pause.Breaker // of copies that did not verify
+	refused map[storage.TopicUID]time.Time       // retry times of topics that the store rejected
+	rotten  map[storage.SegmentID]*pause.Breaker // replicas that failed verification
 	freed   chan struct{}                        // an upload has ended
 }
 
-// take notes that an upload begins, if fewer than most run.
+// take marks an upload as running if a slot is free.
 func (u *queue) take(id storage.SegmentID, b *buckets.Bucket, now time.Time) bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -278,7 +275,7 @@ func (u *queue) take(id storage.SegmentID, b *buckets.Bucket, now time.Time) boo
 	return true
 }
 
-// running counts the uploads that run. Those to a folder that hangs are left out: others need their places. Called with mu held.
+// running counts running uploads, excluding those on hung mounts so that they do not occupy slots. Called with mu held.
 func (u *queue) running(now time.Time) (n int) {
 	for _, b := range u.busy {
 		if !b.Hangs(now) {
@@ -288,7 +285,7 @@ func (u *queue) running(now time.Time) (n int) {
 	return n
 }
 
-// give notes that an upload has ended, and wakes the loop if it worked: else the next one waits for the next look.
+// give marks an upload as finished. It wakes the loop on success; failures wait for the next scan.
 func (u *queue) give(id storage.SegmentID, worked bool) {
 	u.mu.Lock()
 	delete(u.busy, id)
@@ -308,7 +305,7 @@ func (u *queue) refuse(uid storage.TopicUID, until time.Time) {
 	u.refused[uid] = until
 }
 
-// setBack has a copy that did not verify wait, longer each time.
+// setBack delays the next attempt for a corrupt replica.
 func (u *queue) setBack(id storage.SegmentID, now time.Time, err error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -318,7 +315,7 @@ func (u *queue) setBack(id storage.SegmentID, now time.Time, err error) {
 	u.rotten[id].Trip(now, err)
 }
 
-// forget is for a segment that is not wanted any more. Called with mu held.
+// forget drops the state of a segment that no longer needs uploading. Called with mu held.
 func (u *queue) forget(id storage.SegmentID) {
 	delete(u.since, id)
 	delete(u.rotten, id)

@@ -10,7 +10,7 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// Piece is a part of a segment file, for people: exactly one field beside Pos is set.
+// Piece is one element of a segment file. Exactly one field besides Pos is set.
 type Piece struct {
 	Pos    int64
 	Header *segment.Header
@@ -18,8 +18,7 @@ type Piece struct {
 	Footer *segment.Tally
 }
 
-// Dump calls fn with the header of a segment's file, each batch that verifies, and the footer if there is one. It writes nothing. Errors:
-// storage.ErrUnknownSegment, *FileDamage behind what it has shown.
+// Dump calls fn with a segment file's header, each valid batch, and the footer if present. It writes nothing. Errors: storage.ErrUnknownSegment, or *FileDamage after the last valid piece.
 func Dump(fsys vfs.FS, id storage.SegmentID, fn func(Piece) error) (err error) {
 	name := FileName(id)
 	f, err := fsys.Open(name)

@@ -11,10 +11,7 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// RebuildIndex writes the footer of a sealed segment again, from batches that it has verified: byte-equal to the one that was there, or
-// not at all (INV-R3). It reports false if nothing was wrong. The new file is written beside the old one, synced, read back, renamed over
-// it and its directory synced, so a crash leaves the old or the new one. For a folder that nothing else uses. Errors:
-// storage.ErrUnknownSegment, ErrConflict (the journal knows the segment as live), *FileDamage (records do not verify: nothing was written).
+// RebuildIndex rebuilds a sealed segment's footer from its verified batches, byte-identical to the original or not at all (INV-R3). It returns false if the file was intact. The new file is fsynced, verified and renamed into place, so a crash leaves the old or the new file. The data directory must not be in use. Errors: storage.ErrUnknownSegment, ErrConflict (the segment is live), *FileDamage (corrupt records; nothing was written).
 func RebuildIndex(fsys vfs.FS, id storage.SegmentID) (bool, error) {
 	v := &verifier{fs: fsys, want: map[storage.SegmentID]*expected{}}
 	if _, err := v.journal(); err != nil {
@@ -26,7 +23,7 @@ func RebuildIndex(fsys vfs.FS, id storage.SegmentID) (bool, error) {
 	return MendIndex(fsys, id)
 }
 
-// MendIndex is RebuildIndex for a caller who knows that the segment is sealed, and that nothing else touches its name.
+// MendIndex is RebuildIndex without the journal check. The caller guarantees that the segment is sealed and that it has exclusive access to the file name.
 func MendIndex(fsys vfs.FS, id storage.SegmentID) (done bool, err error) {
 	name := FileName(id)
 	f, err := fsys.Open(name)

@@ -1,6 +1,4 @@
-// Package folder is the folder of a range log as files: their names, and what an operator does with a stopped broker's one, which is to
-// verify it, to show a segment, and to write a lost index again. It holds no state, starts no goroutine, and changes nothing but by
-// RebuildIndex and MendIndex, in whose midst a crash leaves the old file or the new one.
+// Package layout defines the file layout of a range log and the offline operations on it: verifying a data directory, dumping a segment and rebuilding an index. It has no state or goroutines. Only RebuildIndex and RebuildSealedIndex write, and they replace files atomically.
 package folder
 
 import (
@@ -13,16 +11,16 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// Where things lie in the folder.
+// Names within the data directory.
 const (
 	JournalDir  = "journal"
 	SegmentsDir = "segments"
-	HealSuffix  = ".heal" // of a copy that has not proved intact yet
-	tempSuffix  = ".tmp"  // of a file whose index is being written again
+	HealSuffix  = ".heal" // a replica that is not yet verified
+	tempSuffix  = ".tmp"  // a file whose index is being rebuilt
 	fileSuffix  = ".seg"
 )
 
-// FileName is where the file of a segment lies. It is made of numbers only, so no name from outside can lead out of the directory (INV-R9).
+// FileName returns the path of a segment's file. It is built from numbers only, which rules out path traversal (INV-R9).
 func FileName(id storage.SegmentID) string { return path.Join(rangeDir(id.Range), segmentFile(id.Seq)) }
 
 func rangeDir(r storage.RangeID) string { return path.Join(SegmentsDir, r.String()) }

@@ -7,7 +7,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestNamesStayInside: what a segment file is called is made of numbers, and only such names are taken for one.
 func TestNamesStayInside(t *testing.T) {
 	inv.Covers(t, "INV-R9")
 	known := storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1, 2, 3}, Seq: 7}}

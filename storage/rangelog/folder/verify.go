@@ -26,7 +26,7 @@ type Report struct {
 	Damage         []*FileDamage
 }
 
-// FileDamage is the first thing of a file that does not verify. errors.Is(err, storage.ErrCorrupt).
+// FileDamage describes the first corruption in a file. It matches storage.ErrCorrupt.
 type FileDamage struct {
 	Path   string
 	Pos    int64
@@ -37,10 +37,10 @@ func (d *FileDamage) Error() string {
 	return fmt.Sprintf("%s is damaged at byte %d: %v", d.Path, d.Pos, d.Reason)
 }
 
-// Unwrap gives the reason, and storage.ErrCorrupt whatever it was.
+// Unwrap returns storage.ErrCorrupt and the reason.
 func (d *FileDamage) Unwrap() []error { return []error{storage.ErrCorrupt, d.Reason} }
 
-// DamageOf makes a FileDamage of what a reader of segment files answered; a failed read stays what it is.
+// DamageOf converts a corruption error to a *FileDamage. It wraps other errors, such as failed reads.
 func DamageOf(name string, err error) error {
 	var d *segment.Damage
 	switch {
@@ -54,18 +54,18 @@ func DamageOf(name string, err error) error {
 	return fmt.Errorf("verify %s: %w", name, err)
 }
 
-// ErrKnownDamage is the damage of a live segment that an earlier start has found. It stays, whatever can be read now.
-var ErrKnownDamage = fmt.Errorf("known since an earlier start: %w", storage.ErrCorrupt)
+// ErrKnownDamage marks a live segment that was found corrupt before a restart. It persists even if the file is now readable.
+var ErrKnownDamage = fmt.Errorf("detected before the last restart: %w", storage.ErrCorrupt)
 
-// expected is what the journal says of a segment's file.
+// expected is the state of a segment's file according to the journal.
 type expected struct {
 	noted  bool
 	note   journal.SegmentNote
-	keep   storage.End // noted: what the file must hold; lower than the note if a cut follows
+	keep   storage.End // end that the file must reach; below the checkpoint if a truncation follows
 	sealed bool
 	end    storage.End // sealed
 	digest storage.Digest
-	gone   bool // dropped: a file that is left does not count
+	gone   bool // a leftover file is ignored
 	seen   bool
 }
 
@@ -77,11 +77,7 @@ type verifier struct {
 	r    Report
 }
 
-// Verify reads every batch of every file under segments/ and every journal group that a recovery would replay. It opens nothing for
-// writing (INV-R6), trusts no file name, and looks at a folder that nothing else uses. A segment that the journal knows as live is judged by
-// it: what the newest checkpoint notes must be in the file, bytes beyond belong to nobody. fn, if not nil, is called after each file. The
-// report counts what was verified, also with an error. Errors: *FileDamage is the first damage, and the report has that of each file; others are failed reads, and
-// storage.ErrNewerFormat.
+// Verify checks every batch under segments/ and every commit group that recovery would replay. It is read-only (INV-R6) and does not trust file names. The directory must not be in use. A live segment must match the latest checkpoint; later bytes are ignored. fn, if not nil, is called after each file. The report is valid even on error and lists the damage of each file. Errors: the first *FileDamage, read errors, storage.ErrNewerFormat.
 func Verify(fsys vfs.FS, fn func(name string, so Report)) (Report, error) {
 	v := &verifier{fs: fsys, fn: fn, want: map[storage.SegmentID]*expected{}}
 	here, err := v.journal()
@@ -169,7 +165,7 @@ func (v *verifier) walk(dir string) error {
 		switch {
 		case e.Dir:
 			err = v.walk(name)
-		case path.Ext(name) == tempSuffix, path.Ext(name) == HealSuffix: // of a rebuild or a copy that was cut short
+		case path.Ext(name) == tempSuffix, path.Ext(name) == HealSuffix: // left by an interrupted rebuild or repair
 		default:
 			err = v.note(v.file(name))
 		}
@@ -180,7 +176,7 @@ func (v *verifier) walk(dir string) error {
 	return nil
 }
 
-// note keeps the damage of a file, so that the others are looked at, too; any other error ends the run.
+// note adds a *FileDamage to the report, so that verification continues. It returns any other error.
 func (v *verifier) note(err error) error {
 	if d, damaged := errors.AsType[*FileDamage](err); damaged {
 		v.r.Damage = append(v.r.Damage, d)
@@ -203,7 +199,7 @@ func (v *verifier) file(name string) (err error) {
 	w := v.want[id]
 	if named && w != nil {
 		w.seen = true
-		if w.gone || !w.sealed && !w.noted { // dropped, or opened behind the checkpoint: the journal holds all of it
+		if w.gone || !w.sealed && !w.noted { // dropped, or opened after the checkpoint and fully in the journal
 			return nil
 		}
 	}
@@ -212,13 +208,13 @@ func (v *verifier) file(name string) (err error) {
 		return DamageOf(name, err)
 	}
 	if !named || h.ID != id {
-		return &FileDamage{name, 0, fmt.Errorf("it holds segment %s, which has another name", h.ID)}
+		return &FileDamage{name, 0, fmt.Errorf("file name does not match its segment %s", h.ID)}
 	}
 	v.r.Files++
 	if w != nil && !w.sealed {
 		v.r.Live++
 		err = v.live(name, f, segment.NewTally(h, len(raw)), w)
-	} else if w != nil || size > int64(len(raw)) { // no more than a header is what an open that failed leaves
+	} else if w != nil || size > int64(len(raw)) { // a header-only file is left by a failed open
 		v.r.Sealed++
 		err = v.sealed(name, f, size, w)
 	}
@@ -228,7 +224,7 @@ func (v *verifier) file(name string) (err error) {
 	return err
 }
 
-// idOf is the segment that a file of this name must hold.
+// idOf is the inverse of FileName.
 func idOf(name string) (storage.SegmentID, bool) {
 	dir, base := path.Split(name)
 	rest, inside := strings.CutPrefix(dir, SegmentsDir+"/")
@@ -240,7 +236,7 @@ func idOf(name string) (storage.SegmentID, bool) {
 	return storage.SegmentID{Range: r, Seq: seq}, err == nil
 }
 
-// live judges an open segment's file by the newest checkpoint.
+// live checks an open segment's file against the latest checkpoint.
 func (v *verifier) live(name string, f vfs.File, t segment.Tally, w *expected) error {
 	if w.note.Damaged {
 		return &FileDamage{name, 0, ErrKnownDamage}
@@ -260,7 +256,7 @@ func (v *verifier) live(name string, f vfs.File, t segment.Tally, w *expected) e
 		return DamageOf(name, err)
 	}
 	if t.End != w.keep || w.keep == w.note.End && (t.Digest != w.note.Digest || t.Pos != w.note.Pos) {
-		return &FileDamage{name, t.Pos, fmt.Errorf("batches end at %d with digest %016x, the checkpoint notes %d and %016x",
+		return &FileDamage{name, t.Pos, fmt.Errorf("batches end at %d with digest %016x, but the checkpoint has %d and %016x",
 			t.End, uint64(t.Digest), w.keep, uint64(w.note.Digest))}
 	}
 	return nil
@@ -273,13 +269,13 @@ func (v *verifier) sealed(name string, f vfs.File, size int64, w *expected) erro
 	}
 	v.r.Bytes += size - t.Pos
 	if w != nil && (t.End != w.end || t.Digest != w.digest) {
-		return &FileDamage{name, t.Pos, fmt.Errorf("it ends at %d with digest %016x, sealed were %d and %016x",
+		return &FileDamage{name, t.Pos, fmt.Errorf("file ends at %d with digest %016x, but was sealed with %d and %016x",
 			t.End, uint64(t.Digest), w.end, uint64(w.digest))}
 	}
 	return nil
 }
 
-// missing finds segments whose file is not there.
+// missing reports segments that the journal expects but that have no file.
 func (v *verifier) missing() {
 	var names []string
 	for id, w := range v.want {

@@ -1,5 +1,4 @@
-// Package reader reads whole batches from the files of segments, and keeps those of sealed ones open for the next read. It verifies what it
-// gives out, starts no goroutine, and writes nothing.
+// Package reader reads and verifies batches from segment files, and caches open sealed files. It starts no goroutines and writes nothing.
 package reader
 
 import (
@@ -20,13 +19,13 @@ type Batch struct {
 	Data   []byte
 }
 
-// Source is where a read finds its bytes.
+// Source is a segment file and its index.
 type Source struct {
 	File  vfs.File
 	Tally segment.Tally // a copy: its index may be read without a lock
 }
 
-// Hints remember where the last reads ended, so that a reader that goes on finds its place without searching.
+// Hints caches where recent reads ended, so that sequential reads skip the index search.
 type Hints struct {
 	mu   sync.Mutex
 	ring [16]hint
@@ -56,7 +55,7 @@ func (h *Hints) add(o storage.Offset, pos int64) {
 	h.mu.Unlock()
 }
 
-// Forget is for a file that was cut.
+// Forget clears the hints after the file was truncated.
 func (h *Hints) Forget() {
 	h.mu.Lock()
 	h.ring = [len(h.ring)]hint{}
@@ -105,8 +104,7 @@ func (h *Hints) Read(id storage.SegmentID, src Source, from storage.Offset, limi
 	}
 }
 
-// collect reads once into buf from pos and returns the batches in it that reach beyond from and end at or below limit. next is the
-// position behind the last batch it looked at; need is the size of a batch at next that buf is too small for.
+// collect reads into buf at pos and returns the batches that end after from and at or before limit. next is the position after the last batch consumed. need is the size of the batch at next if it did not fit.
 func collect(f vfs.File, t *segment.Tally, pos int64, from storage.Offset, limit storage.End, buf []byte, out []Batch) (_ []Batch, next int64, need int, err error) {
 	n, err := f.ReadAt(buf[:min(int64(len(buf)), t.Pos-pos)], pos)
 	if err != nil && !errors.Is(err, io.EOF) {
@@ -136,12 +134,12 @@ func collect(f vfs.File, t *segment.Tally, pos int64, from storage.Offset, limit
 		}
 		b, pos = b[size:], pos+int64(size)
 		if h.End() == limit {
-			return out, pos, 0, nil // what follows is not ours to look at
+			return out, pos, 0, nil // do not parse past the limit
 		}
 	}
 }
 
-// damaged ends a collect at a batch that does not verify: what lies before it is given out, and the next read meets the damage.
+// damaged returns the batches read before a corrupt one, or the error if there are none. The next read then reports it.
 func damaged(out []Batch, pos int64, why error) ([]Batch, int64, int, error) {
 	if len(out) > 0 {
 		return out, pos, 0, nil

@@ -15,7 +15,7 @@ import (
 // maxOpen bounds the sealed files that are held open with their index in memory (some 100 kB for 256 MiB).
 const maxOpen = 128
 
-// Sealed is the open file of a sealed segment. Its Source is for whoever has it until Release.
+// Sealed is the open file of a sealed segment. Its Source is valid until Release.
 type Sealed struct {
 	Source
 	id    storage.SegmentID
@@ -24,7 +24,7 @@ type Sealed struct {
 	refs  int // guarded by cache.mu; the cache holds one itself
 }
 
-// Cache keeps the sealed files that were read last. The zero Cache is ready for use, by many goroutines.
+// Cache is an LRU cache of open sealed files. The zero value is ready and safe for concurrent use.
 type Cache struct {
 	mu    sync.Mutex
 	files map[storage.SegmentID]*list.Element
@@ -89,7 +89,7 @@ func (f *Sealed) Release() {
 	f.unref()
 }
 
-// Drop forgets a file that was removed or replaced. Who has it still may read on.
+// Drop evicts a file that was removed or replaced. Existing references stay readable.
 func (c *Cache) Drop(id storage.SegmentID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -99,7 +99,7 @@ func (c *Cache) Drop(id storage.SegmentID) {
 	}
 }
 
-// Close closes all files that nobody has.
+// Close closes all files that are not in use.
 func (c *Cache) Close() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -109,8 +109,7 @@ func (c *Cache) Close() error {
 	return nil
 }
 
-// Open opens the file of a segment that is not live. Its footer must be whole; folder.RebuildIndex mends one that is not. A file with nothing
-// behind its header is of an open that failed: storage.ErrUnknownSegment, as if it were not there. The caller closes File.
+// Open opens the file of a segment that is not live. The footer must be intact; see layout.RebuildIndex. A header-only file is left by a failed open and yields storage.ErrUnknownSegment. The caller closes File.
 func Open(fsys vfs.FS, id storage.SegmentID) (*Sealed, error) {
 	name := folder.FileName(id)
 	f, err := fsys.Open(name)

@@ -1,7 +1,6 @@
-// Package openfiles lets a program use more files than it may have open. A Pool closes files that nobody uses, once they are durable, and opens them again.
+// Package openfiles lets a program use more files than its descriptor limit allows. A Pool fsyncs and closes idle files, and reopens them on demand.
 //
-// It starts no goroutine and is safe for concurrent use. Its locks are not held over I/O, but for the opening of a file, which only those who want the same
-// one wait for.
+// It starts no goroutines and is safe for concurrent use. The only lock held during I/O is a per-file lock for reopening.
 package openfiles
 
 import (
@@ -15,49 +14,49 @@ import (
 )
 
 const (
-	// mostOpen is how many files are open at a time, if the process may open four times as many.
+	// mostOpen caps the default limit, which is a quarter of the process's descriptors.
 	mostOpen = 4096
-	// fewestOpen is what a program needs to get anywhere.
+	// fewestOpen is the minimum needed to make progress.
 	fewestOpen = 16
 	// SyncEach is up to how many dirty files are synced one by one; above it one call syncs the whole file system.
 	SyncEach = 64
-	// cleanSearch is among how many of the files that were used longest ago one is looked for that closes without a sync.
+	// cleanSearch is how many least recently used files are searched for one that needs no fsync.
 	cleanSearch = 64
 )
 
-// Pool bounds the descriptors that its files take. Only what is durable is closed, as a system may forget with the file that it could not be written.
+// Pool limits the number of open files. It closes only synced files, because the kernel may discard a write error on close.
 type Pool struct {
 	fs     vfs.FS
 	limit  int
-	failed func(error) // told of a sync that failed here: it is final
+	failed func(error) // called when an fsync fails, which is permanent
 
 	mu   sync.Mutex
 	used list.List // of *File that are open, newest use first
 }
 
-// New returns an empty pool. limit is how many files may be open; 0 leaves that to what the process may open. failed is told of a failed sync: it is final.
+// New returns an empty pool of at most limit open files; 0 derives the limit from that of the process. failed is called if an fsync for eviction fails, which is permanent.
 func New(fs vfs.FS, limit int, failed func(error)) *Pool {
 	return &Pool{fs: fs, limit: cmp.Or(limit, max(fewestOpen, min(mostOpen, vfs.Descriptors()/4))), failed: failed}
 }
 
-// File is a file that may be closed while nobody uses it. It is a vfs.File; OpenWrite is how it is opened again.
+// File is a vfs.File that the pool may close while idle and reopen with OpenWrite.
 type File struct {
 	of      *Pool
 	name    string
 	opening sync.Mutex // held over the opening of the file, and guards nothing else
 
 	// Guarded by of.mu.
-	f       vfs.File // nil: closed for now
+	f       vfs.File // nil while evicted
 	at      *list.Element
 	users   int
 	written uint64 // counts changes
-	synced  uint64 // up to which of them it is durable
-	closed  bool   // for good
+	synced  uint64 // value of written at the last fsync
+	closed  bool   // by Close, not by eviction
 }
 
 var _ vfs.File = (*File)(nil)
 
-// Add takes charge of a file. changed: it holds what no sync has covered.
+// Add transfers ownership of f to the pool. changed marks it as having unsynced writes.
 func (o *Pool) Add(name string, f vfs.File, changed bool) *File {
 	s := &File{of: o, name: name}
 	if changed {
@@ -70,7 +69,7 @@ func (o *Pool) Add(name string, f vfs.File, changed bool) *File {
 	return s
 }
 
-// Open opens a file by call, after it has made way for it. The caller hands it to Add. Where others hold all descriptors one more file gives up its own.
+// Open makes room in the pool and opens a file with call. If descriptors are exhausted, it evicts one more file and retries. The caller passes the result to Add.
 func (o *Pool) Open(call func(name string) (vfs.File, error), name string) (vfs.File, error) {
 	if err := o.makeWay(o.limit - 1); err != nil {
 		return nil, err
@@ -88,7 +87,7 @@ func (o *Pool) Open(call func(name string) (vfs.File, error), name string) (vfs.
 	return call(name)
 }
 
-// makeWay closes files that nobody uses until no more than so many are open, or all others are in use.
+// makeWay closes idle files until no more than most are open or none is idle.
 func (o *Pool) makeWay(most int) error {
 	for {
 		o.mu.Lock()
@@ -117,7 +116,7 @@ func (o *Pool) makeWay(most int) error {
 	}
 }
 
-// syncFor makes a file durable that is to be closed, and where many are open all of them: the next ones cost nothing then.
+// syncFor fsyncs s. If many files are open it syncs them all, which makes later evictions free.
 func (o *Pool) syncFor(s *File) error {
 	all := map[*File]uint64{s: 0}
 	o.mu.Lock()
@@ -134,7 +133,7 @@ func (o *Pool) syncFor(s *File) error {
 			}
 			return nil
 		}
-		if !errors.Is(err, errors.ErrUnsupported) { // else each file tells for itself, and has little left to do
+		if !errors.Is(err, errors.ErrUnsupported) { // if unsupported, the now cheap per-file fsyncs report errors
 			return fmt.Errorf("sync file system: %w", err)
 		}
 	}
@@ -146,7 +145,7 @@ func (o *Pool) syncFor(s *File) error {
 	return nil
 }
 
-// victim is a file to close while more than most are open: of those that were used longest ago one that is durable, or else the first. Called with mu held.
+// victim returns a least recently used idle file, preferring a synced one, or nil if no more than most are open. Called with mu held.
 func (o *Pool) victim(most int) (first *File) {
 	if o.used.Len() <= most {
 		return nil
@@ -168,7 +167,7 @@ func (o *Pool) victim(most int) (first *File) {
 	return first
 }
 
-// park takes the file out of the open ones. Called with mu held.
+// park removes the file from the list of open files. Called with mu held.
 func (s *File) park() {
 	s.of.used.Remove(s.at)
 	s.f, s.at = nil, nil
@@ -195,7 +194,7 @@ func (s *File) use() (vfs.File, error) {
 	return f, nil
 }
 
-// take is use of a file that is open.
+// take is acquire without reopening. It returns nil for an evicted file.
 func (s *File) take() vfs.File {
 	s.of.mu.Lock()
 	defer s.of.mu.Unlock()
@@ -260,7 +259,7 @@ func (s *File) Size() (size int64, err error) {
 	return size, err
 }
 
-// Sync implements vfs.File. A file that is closed for now is durable, and one that is closed for good meanwhile was sealed or dropped: that was seen to.
+// Sync implements vfs.File. An evicted file is already durable. An error after a concurrent Close is ignored, because the owner has synced or removed the file.
 func (s *File) Sync() error {
 	f := s.take()
 	if f == nil {
@@ -278,7 +277,7 @@ func (s *File) Sync() error {
 	return nil
 }
 
-// Changes counts what was written by now. s may be nil.
+// Changes returns the number of modifications so far. s may be nil.
 func (s *File) Changes() uint64 {
 	if s == nil {
 		return 0
@@ -288,7 +287,7 @@ func (s *File) Changes() uint64 {
 	return s.written
 }
 
-// Durable notes that a sync which began after so many changes has succeeded. s may be nil.
+// Durable records a successful sync that covers the given Changes count. s may be nil.
 func (s *File) Durable(changes uint64) {
 	if s == nil {
 		return
@@ -314,7 +313,7 @@ func (s *File) DropCached(off, n int64) {
 	}
 }
 
-// Close implements vfs.File. Nobody may use the file any more.
+// Close implements vfs.File. The file must not be used afterwards.
 func (s *File) Close() error {
 	s.of.mu.Lock()
 	f := s.f

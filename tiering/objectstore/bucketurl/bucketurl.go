@@ -1,11 +1,10 @@
-// Package bucketurl makes buckets of URLs. It is the one place that knows all drivers.
+// Package bucketurl opens buckets by URL. It is the only package that imports all drivers.
 //
-//	dir:/path                       a folder; made if it is not there
-//	s3://bucket/prefix?…            Amazon S3, or what speaks like it at endpoint=
+//	dir:/path                           a directory, created if missing
+//	s3://bucket/prefix?…                Amazon S3, or a compatible store at endpoint=
 //	minio://host:9000/bucket/prefix?…   MinIO
 //
-// A prefix puts everything below it. Credentials never stand in a URL, which is logged and shown: they come from the environment
-// (AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, …), shared files or, for s3, whatever else the SDK's chain knows.
+// All keys are placed under the optional prefix. URLs are logged, so they must not contain credentials. Those come from the environment (AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY), shared files or, for s3, the SDK's default chain.
 package bucketurl
 
 import (
@@ -32,7 +31,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/s3store"
 )
 
-// Target is a URL that was understood. Exactly one of the drivers' values is set.
+// Target is a parsed URL. Exactly one driver configuration is set.
 type Target struct {
 	Dir    *Dir
 	S3     *s3store.Config
@@ -41,7 +40,7 @@ type Target struct {
 	url    string
 }
 
-// Dir is a folder.
+// Dir configures a directory bucket.
 type Dir struct {
 	Path string // absolute or relative to the working directory
 	dirstore.Config
@@ -50,15 +49,15 @@ type Dir struct {
 // String is the URL as it was given. It holds no secrets.
 func (t Target) String() string { return t.url }
 
-// Parse reads a URL. Every fault is reported at once, as objectstore.ErrInvalid; an unknown option is named, with the known ones.
+// Parse parses a URL and reports all problems as one objectstore.ErrInvalid.
 func Parse(raw string) (Target, error) {
 	t := Target{url: raw}
 	u, err := url.Parse(raw)
 	if err != nil {
-		// The text of url's own error repeats what it can't read, which may be a part of a secret key.
+		// url.Parse quotes its input in the error, which may include a secret key.
 		return t, fmt.Errorf("bucket url: %w: it can't be read as a URL; if there are credentials in it, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY instead", objectstore.ErrInvalid)
 	}
-	if u.User != nil || u.Scheme == "s3" && u.Port() != "" && strings.Contains(u.Path, "@") { // a / in the secret ends what is read as user and host
+	if u.User != nil || u.Scheme == "s3" && u.Port() != "" && strings.Contains(u.Path, "@") { // a / in the secret makes the user info parse as host and port
 		return t, fmt.Errorf("bucket url: %w: credentials in the URL: it is logged and shown; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY instead", objectstore.ErrInvalid)
 	}
 	q, err := url.ParseQuery(u.RawQuery)
@@ -95,7 +94,7 @@ func Parse(raw string) (Target, error) {
 	return t, nil
 }
 
-// shown is a URL that is refused, for the error that says so: without the options, of which one may be a key that has no place there.
+// shown formats u for error messages without its query, which may contain a secret.
 func shown(u *url.URL) string {
 	out := url.URL{Scheme: u.Scheme, Opaque: u.Opaque, Host: u.Host, Path: u.Path}
 	if u.RawQuery != "" {
@@ -104,7 +103,7 @@ func shown(u *url.URL) string {
 	return out.String()
 }
 
-// ReadOnly is the URL of the same bucket under which nothing can be written. Only a folder has such a mode; the other drivers write nothing unless asked.
+// ReadOnly returns the read-only form of a URL. Only directories have one; the other drivers write nothing on open.
 func ReadOnly(raw string) (string, error) {
 	t, err := Parse(raw)
 	if err != nil || t.Dir == nil || t.Dir.ReadOnly {
@@ -120,7 +119,7 @@ func ReadOnly(raw string) (string, error) {
 	return u.String(), nil
 }
 
-// Whole is the same URL where it does not matter what the working directory is: with the whole path of a folder. What is no URL of a bucket stays as it is, for Parse to refuse.
+// Whole makes the path of a dir: URL absolute. Other and invalid URLs are returned unchanged.
 func Whole(raw string) string {
 	t, err := Parse(raw)
 	if err != nil || t.Dir == nil || filepath.IsAbs(t.Dir.Path) {
@@ -149,7 +148,7 @@ func (t *Target) dir(u *url.URL, o *options) {
 		p = u.Path
 	}
 	if u.Host != "" {
-		o.fault("dir://%s: write dir:/path for a folder, without a host", u.Host)
+		o.fault("dir://%s: write dir:/path for a directory, without a host", u.Host)
 	}
 	if p == "" {
 		o.fault("dir: needs a path")
@@ -171,12 +170,12 @@ func (t *Target) s3(u *url.URL, o *options) {
 	}
 	if e, err := url.Parse(t.S3.Endpoint); err == nil && u.Host != "" &&
 		(strings.Trim(e.Path, "/") == u.Host || strings.HasPrefix(e.Host, u.Host+".") && strings.HasSuffix(e.Host, ".amazonaws.com")) {
-		o.fault("endpoint: it names the bucket %s, too: leave it out there", u.Host)
+		o.fault("endpoint: remove the bucket name %s from it", u.Host)
 	}
 	o.bucket(u.Host)
 }
 
-// asEndpoint says how to write a URL in which the server stands where the bucket belongs. Of Amazon's own servers only the region is needed.
+// asEndpoint suggests the correct form of a URL that has a server in place of the bucket. AWS needs only a region.
 func asEndpoint(scheme string, u *url.URL) string {
 	bucket, _, _ := strings.Cut(strings.Trim(u.Path, "/"), "/")
 	bucket = cmp.Or(bucket, "BUCKET")
@@ -198,7 +197,7 @@ func (t *Target) minio(u *url.URL, o *options) {
 	o.bucket(bucket)
 }
 
-// options reads each option once and knows at the end which ones were not read.
+// options parses query options, collecting errors and the names that were read.
 type options struct {
 	values url.Values
 	known  []string
@@ -209,10 +208,10 @@ func (o *options) fault(format string, args ...any) {
 	o.faults = append(o.faults, fmt.Errorf(format, args...))
 }
 
-// bucket refuses a name that no store gives: asked for, it would look like a network that fails.
+// bucket rejects too short a name, which would otherwise look like a network failure.
 func (o *options) bucket(name string) {
 	if name != "" && len(name) < 3 {
-		o.fault("bucket %q: a bucket's name has 3 characters at least", name)
+		o.fault("bucket %q: the name must have at least 3 characters", name)
 	}
 }
 
@@ -244,7 +243,7 @@ func (o *options) flag(name string) bool {
 	return b
 }
 
-// rest is every fault, unknown options among them.
+// rest returns all collected errors, plus one for each unknown option.
 func (o *options) rest() error {
 	slices.Sort(o.known)
 	for _, name := range slices.Sorted(maps.Keys(o.values)) {
@@ -255,13 +254,13 @@ func (o *options) rest() error {
 	return errors.Join(o.faults...)
 }
 
-// Bucket is an open bucket. It must be closed when no call runs any more.
+// Bucket is an open bucket. Close it after all calls have returned.
 type Bucket struct {
 	objectstore.Bucket
 	// Retry is the layer below the prefix, for its Stats.
 	Retry *retry.Bucket
 	also  []io.Closer
-	moved func() bool // of a folder
+	moved func() bool // set for directories
 }
 
 // Rules implements objectstore.Prober.
@@ -274,10 +273,10 @@ func (b *Bucket) PutDamaged(ctx context.Context, key string) error {
 	return objectstore.PutDamaged(ctx, b.Bucket, key)
 }
 
-// Watch has seen told of every request: see retry.Bucket.Watch.
+// Watch registers a callback for every request; see retry.Bucket.Watch.
 func (b *Bucket) Watch(seen func(op string, err error, took time.Duration)) { b.Retry.Watch(seen) }
 
-// Moved reports whether the bucket is a folder that has another place by now: whoever opens the URL again gets what is there.
+// Moved reports whether the bucket's directory was moved or mounted over since it was opened.
 func (b *Bucket) Moved() bool { return b.moved != nil && b.moved() }
 
 // Close releases connections, locks and temporary files.
@@ -289,7 +288,7 @@ func (b *Bucket) Close() error {
 	return err
 }
 
-// OpenExisting is Open, but never makes a folder a bucket: objectstore.ErrNoBucket.
+// OpenExisting is like Open, but returns objectstore.ErrNoBucket instead of initializing a directory.
 func OpenExisting(ctx context.Context, raw string) (*Bucket, error) {
 	t, err := Parse(raw)
 	if err != nil {
@@ -301,8 +300,7 @@ func OpenExisting(ctx context.Context, raw string) (*Bucket, error) {
 	return t.opened(ctx)
 }
 
-// Open opens the bucket of a URL, with retries, deadlines and a limit of requests. For s3 and minio it asks the store nothing. An
-// error is Parse's, or objectstore's.
+// Open opens a bucket with retries, deadlines and a concurrency limit. For s3 and minio it sends no request. Errors are Parse's or objectstore's.
 func Open(ctx context.Context, raw string) (*Bucket, error) {
 	t, err := Parse(raw)
 	if err != nil {
@@ -339,11 +337,11 @@ func (t Target) open(ctx context.Context) (*Bucket, error) {
 	return &Bucket{Retry: retry.Wrap(driver, retry.Config{})}, nil
 }
 
-// open makes the folder durable before anything is put into it.
+// open opens the directory, durably creating it first if allowed.
 func (d *Dir) open(ctx context.Context) (*Bucket, error) {
 	if !d.ReadOnly && !d.Existing {
 		if err := makeDurable(d.Path); err != nil {
-			return nil, fmt.Errorf("make the folder: %w", err)
+			return nil, fmt.Errorf("create the directory: %w", err)
 		}
 	}
 	cfg := d.Config
@@ -362,12 +360,12 @@ func (d *Dir) open(ctx context.Context) (*Bucket, error) {
 	return &Bucket{Retry: retry.Wrap(s, retry.Config{}), also: []io.Closer{f}, moved: cfg.Moved}, nil
 }
 
-// movedFrom reports from now on whether a path leads to another folder, or nowhere: an open folder can be written to wherever it is moved.
+// movedFrom returns a function that reports whether path no longer refers to the same directory. An open handle would otherwise follow the directory when it moves.
 func movedFrom(path string) func() bool {
 	path, aerr := filepath.Abs(path)
 	first, err := os.Stat(path)
 	if err = errors.Join(aerr, err); err != nil {
-		return func() bool { return false } // opening it says why
+		return func() bool { return false } // the open reports the error
 	}
 	return func() bool {
 		now, err := os.Stat(path)
@@ -375,7 +373,7 @@ func movedFrom(path string) func() bool {
 	}
 }
 
-// makeDurable makes a folder and those above it, and syncs the name of each that was not there.
+// makeDurable creates a directory and its parents, and fsyncs each new entry.
 func makeDurable(path string) error {
 	path, err := filepath.Abs(path)
 	if err != nil {
@@ -383,7 +381,7 @@ func makeDurable(path string) error {
 	}
 	if st, err := os.Stat(path); err == nil {
 		if !st.IsDir() {
-			return fmt.Errorf("%w: %s is not a folder", objectstore.ErrInvalid, path)
+			return fmt.Errorf("%w: %s is not a directory", objectstore.ErrInvalid, path)
 		}
 		return nil
 	} else if !errors.Is(err, os.ErrNotExist) {

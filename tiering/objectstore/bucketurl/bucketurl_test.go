@@ -115,8 +115,8 @@ func TestRefused(t *testing.T) {
 		"http://minio:9000/logs":                               {"address of a server", "want s3://logs?endpoint=http://minio:9000"},
 		"https://s3.eu-central-1.amazonaws.com/b":              {"want s3://BUCKET/PREFIX?region=REGION"},
 		"s3://bkt.s3.amazonaws.com":                            {"want s3://BUCKET/PREFIX?region=REGION"},
-		"s3://logs?endpoint=http://minio:9000/logs":            {"endpoint: it names the bucket logs, too"},
-		"s3://logs?endpoint=https://logs.s3.x-1.amazonaws.com": {"endpoint: it names the bucket logs, too"},
+		"s3://logs?endpoint=http://minio:9000/logs":            {"endpoint: remove the bucket name logs"},
+		"s3://logs?endpoint=https://logs.s3.x-1.amazonaws.com": {"endpoint: remove the bucket name logs"},
 	} {
 		_, err := bucketurl.Parse(raw)
 		if !errors.Is(err, objectstore.ErrInvalid) {
@@ -207,7 +207,7 @@ func roundTrip(t *testing.T, raw string) {
 	}
 }
 
-// TestMovedFolder: nothing is written to a folder that has another name by now, and nothing of another one in its place is taken for the bucket's. Once it is back it goes on.
+// A replacement directory is not mistaken for the bucket. Writes resume when the original is back.
 func TestMovedFolder(t *testing.T) {
 	at := filepath.Join(t.TempDir(), "bucket")
 	b, err := bucketurl.Open(t.Context(), "dir:"+at)

@@ -217,7 +217,6 @@ func TestCrash(t *testing.T) {
 	}
 }
 
-// TestCrashSees: on a disk that says yes and does nothing, the same test must find a loss.
 func TestCrashSees(t *testing.T) {
 	for _, opts := range []memfs.Options{{LieSync: true}, {LieDirSync: true}} {
 		if _, loss := crashes(t.Context(), opts, 1); loss == nil {
@@ -250,7 +249,7 @@ func killed(t *testing.T, f *memfs.FS, nth int, do func(s *dirstore.Store)) {
 	}
 }
 
-// TestVouches: after a kill between a change and its sync, an answer of the next process about it outlasts a power cut.
+// The process is killed between a change and its fsync. The next process's responses must survive a power loss.
 func TestVouches(t *testing.T) {
 	c := objectstore.ContentOf(objecttest.Bytes(sizeA))
 	ctx := t.Context()
@@ -298,8 +297,7 @@ func TestVouches(t *testing.T) {
 	}
 }
 
-// TestFaults fails each changing operation of the script in turn, in each way: errors are typed, nothing is torn, what was
-// acknowledged stays, and what is not certain is not vouched for.
+// Each mutating operation fails in turn. Errors are typed, and acknowledged changes persist.
 func TestFaults(t *testing.T) {
 	ctx := t.Context()
 	for _, effect := range []faultfs.Effect{faultfs.Nothing, faultfs.Half, faultfs.Whole, faultfs.Drop} {
@@ -342,7 +340,7 @@ func (h *history) closed() *history {
 	return h
 }
 
-// TestUncertain: after a folder's sync failed, nothing is changed or vouched for; reading goes on.
+// Head fails too, but reads continue.
 func TestUncertain(t *testing.T) {
 	ctx := t.Context()
 	ff := faultfs.New(memfs.New(memfs.Options{}))
@@ -375,7 +373,7 @@ func TestUncertain(t *testing.T) {
 	}
 }
 
-// TestTwoProcesses: stores on one folder keep each other's conditions, and the temporary files of those that live.
+// Stores that share a directory honor conditional puts and keep each other's temporary files.
 func TestTwoProcesses(t *testing.T) {
 	dir := t.TempDir()
 	one, two := open(t, osFS(t, dir)), open(t, osFS(t, dir))
@@ -419,7 +417,7 @@ func TestTwoProcesses(t *testing.T) {
 	}
 }
 
-// TestReadOnly: a folder that was copied from elsewhere is a bucket, and is not written to.
+// A copied directory works as a bucket and is not modified.
 func TestReadOnly(t *testing.T) {
 	f := memfs.New(memfs.Options{})
 	if err := f.MkdirAll("a"); err != nil {
@@ -464,7 +462,7 @@ func TestReadOnly(t *testing.T) {
 	}
 }
 
-// TestNotWritableNow: a bucket that cannot be written to when it is opened is read, says why it takes nothing, and takes it once it can.
+// Writes report the cause, and succeed once it is fixed.
 func TestNotWritableNow(t *testing.T) {
 	for why, kind := range map[error]error{syscall.EROFS: objectstore.ErrDenied, syscall.EACCES: objectstore.ErrDenied, syscall.ENOSPC: objectstore.ErrUnavailable} {
 		f := memfs.New(memfs.Options{})
@@ -522,7 +520,6 @@ func TestNotWritableNow(t *testing.T) {
 	}
 }
 
-// TestFolderOfOthers: a file where a key needs a folder, and the other way round, is refused and hurts nothing.
 func TestFolderOfOthers(t *testing.T) {
 	s := open(t, osFS(t, t.TempDir()))
 	put := func(key string) error {

@@ -1,21 +1,15 @@
-// Package dirstore is a bucket in a folder: an object is a file that has the key as its name and the object's bytes as its bytes,
-// so a folder that was copied from or to another store is a bucket. What is not an object lies under .malachi:
+// Package dirstore implements a bucket in a directory. Each object is a plain file named by its key, so a copy of another store's objects is a valid bucket. Internal state is under .malachi:
 //
-//	.malachi/bucket               marks the folder as a bucket; without it nothing is "not found"
-//	.malachi/locks/NN             held (flock) while a name that hashes to NN is made or removed
-//	.malachi/tmp/ID/              files of one open store that are not objects yet; ID/lock is held while it is open
-//	.malachi/uploads/ID/          key, and one file per part: NUMBER-SIZE-CRC32C; made and removed as a whole, by way of tmp
+//	.malachi/bucket        marker; without it, missing files are ErrNoBucket
+//	.malachi/locks/NN      flocked while a key that hashes to NN is created or removed
+//	.malachi/tmp/ID/       temporary files of one open store, which holds ID/lock
+//	.malachi/uploads/ID/   the key, and parts named NUMBER-SIZE-CRC32C; renamed from and to tmp
 //
-// Durability. A file is written under tmp and synced, then renamed, then its folder is synced; folders that lead to it are synced
-// before. So a key has a whole object or none after a power cut at any point. An object that Head describes, or that was in the
-// way of a put with IfAbsent, is durable, because its folder is synced before the answer: it may have been renamed by a process
-// that was killed before its own sync. A folder whose sync failed can't be trusted again: from then on the store changes nothing
-// and vouches for nothing (ErrUnavailable), reads go on.
+// An object is written under tmp, fsynced and renamed, and its directories are fsynced, so a power loss leaves a complete object or none. Head and a conflicting conditional put also fsync the directory, because the writer may have been killed before it did. After a failed directory fsync, writes and Head return ErrUnavailable, while reads continue.
 //
-// Several processes may use one folder at the same time. Folders are made and never removed, so that no put finds its own gone.
-// The store keeps no checksums: Head has none, and what asks for proof reads the file.
+// Several processes may share the directory. Subdirectories are never removed, so they cannot vanish under a put. No checksums are stored, so verification reads the file.
 //
-// There are no goroutines; waiting for a lock looks again every few milliseconds.
+// There are no goroutines. Lock waits poll every few milliseconds.
 package dirstore
 
 import (
@@ -51,46 +45,42 @@ const (
 )
 
 var (
-	errNotWhole  = errors.New("an earlier sync of the folder failed: what it holds is not certain; restart after its disk was looked at")
-	errNoMarker  = errors.New("the folder does not have " + marker + ": is its volume mounted?")
-	errMoved     = fmt.Errorf("the folder was moved, or another one was mounted in its place: %w", errNoMarker)
-	errDirectory = fmt.Errorf("%w: the key is a folder of other keys, or goes through an object", objectstore.ErrInvalid)
+	errNotWhole  = errors.New("an earlier fsync of the directory failed, so its content is uncertain; check the disk, then restart")
+	errNoMarker  = errors.New("the directory does not have " + marker + ": is its volume mounted?")
+	errMoved     = fmt.Errorf("the directory was moved or mounted over: %w", errNoMarker)
+	errDirectory = fmt.Errorf("%w: the key is a directory of other keys, or has an object as its parent", objectstore.ErrInvalid)
 )
 
-// Config is a dirstore's values.
+// Config configures a Store.
 type Config struct {
-	// ReadOnly opens a folder without writing to it, e.g. one that was copied for a restore. It needs no marker; every change is
-	// ErrDenied.
+	// ReadOnly opens a directory without writing to it, for example for a restore. No marker is needed, and writes return ErrDenied.
 	ReadOnly bool
-	// Existing refuses a folder that is no bucket yet, with ErrNoBucket: one that should hold something may be the place where its volume is to be mounted.
+	// Existing returns ErrNoBucket instead of initializing the directory, which may be an unmounted mount point.
 	Existing bool
-	// Moved reports whether the folder has another place by now than the one that the bucket was opened by: nothing is written to it then, and nothing "not found" in it. Nil: it
-	// never has.
+	// Moved, if not nil, reports whether the directory has moved since it was opened. Writes and missing objects then return ErrNoBucket.
 	Moved func() bool
 }
 
-// Store is a bucket in a folder.
+// Store is a bucket in a directory.
 type Store struct {
 	fs  vfs.FS
 	cfg Config
 	tmp string // tmp/ID of this store
 
-	hold    io.Closer     // lock of tmp
-	ready   atomic.Bool   // all that a change needs is there
-	making  chan struct{} // held while that is made, and while the store is closed
+	hold    io.Closer
+	ready   atomic.Bool   // prepare has succeeded
+	making  chan struct{} // held during prepare and Close
 	seq     atomic.Uint64
-	failed  atomic.Bool // a folder's sync failed
+	failed  atomic.Bool // a directory fsync failed
 	stripes [stripes]chan struct{}
 
 	mu   sync.Mutex
-	made map[string]bool // folders whose names this store has made durable
+	made map[string]bool // directories whose entries this store has made durable
 }
 
 var _ objectstore.Bucket = (*Store)(nil)
 
-// Open opens the root of f as a bucket, makes it one if it is not, and removes the temporary files of stores that were not closed.
-// f stays the caller's. A bucket that takes nothing now, as its file system is full or read-only, is opened all the same: it can be read, and each change tries
-// anew and says what is wrong. The store must be closed.
+// Open opens the root of f as a bucket, initializing it if needed and removing stale temporary files. An existing bucket on a full or read-only file system opens for reading, and each write retries the setup. The caller keeps ownership of f and must close the store.
 func Open(ctx context.Context, f vfs.FS, cfg Config) (*Store, error) {
 	s := &Store{fs: f, cfg: cfg, made: map[string]bool{".": true}, making: make(chan struct{}, 1)}
 	for i := range s.stripes {
@@ -113,7 +103,7 @@ func Open(ctx context.Context, f vfs.FS, cfg Config) (*Store, error) {
 	return s, nil
 }
 
-// prepared makes what a change needs, unless that is there.
+// prepared performs the setup that writes need, unless it is done.
 func (s *Store) prepared(ctx context.Context) error {
 	if s.ready.Load() {
 		return nil
@@ -156,7 +146,7 @@ func (s *Store) prepare(ctx context.Context) error {
 	return err
 }
 
-// mark makes the marker, durably.
+// mark durably creates the marker file.
 func (s *Store) mark() error {
 	m, err := s.fs.Create(marker)
 	if err == nil {
@@ -170,7 +160,7 @@ func (s *Store) mark() error {
 	return s.syncDir(private)
 }
 
-// claimTmp makes the folder of this store's temporary files and holds its lock.
+// claimTmp creates and locks this store's temporary directory.
 func (s *Store) claimTmp() error {
 	var id [8]byte
 	_, _ = rand.Read(id[:]) // never fails
@@ -185,7 +175,7 @@ func (s *Store) claimTmp() error {
 	return err
 }
 
-// sweepTmp removes the temporary files of stores that hold their lock no more. Under openLock, so none is just being made.
+// sweepTmp removes unlocked temporary directories. Called with openLock held, so none is being created.
 func (s *Store) sweepTmp() error {
 	dirs, err := s.fs.List(tmpDir)
 	if err != nil {
@@ -210,7 +200,7 @@ func (s *Store) sweepTmp() error {
 	return nil
 }
 
-// removeAll removes a folder of temporary files, and folders of such in it.
+// removeAll removes a temporary directory recursively.
 func (s *Store) removeAll(dir string) error {
 	entries, err := s.fs.List(dir)
 	if err != nil {
@@ -230,7 +220,7 @@ func (s *Store) removeAll(dir string) error {
 	return s.fs.Remove(dir)
 }
 
-// tmpName is a name for a temporary file or folder.
+// tmpName returns a unique temporary path.
 func (s *Store) tmpName() string { return path.Join(s.tmp, fmt.Sprint(s.seq.Add(1))) }
 
 // Close removes the temporary files and releases the lock on them. Calls that still run fail. It does not close the file system.
@@ -243,7 +233,7 @@ func (s *Store) Close() error {
 	return errors.Join(s.removeAll(s.tmp), s.hold.Close())
 }
 
-// fail maps an error of the file system. Not found is not among its answers: whoever looks for a name asks absent.
+// fail converts a file system error to an *objectstore.Error. It never returns ErrNotFound; see notFoundError.
 func (s *Store) fail(op, key string, err error) error {
 	if err == nil {
 		return nil
@@ -266,7 +256,7 @@ func (s *Store) fail(op, key string, err error) error {
 	return objectstore.Fail(op, key, kind, err)
 }
 
-// bucketGone is nil if the folder is there and a bucket.
+// bucketGone returns nil if the directory is in place and is a bucket.
 func (s *Store) bucketGone() error {
 	if s.cfg.Moved != nil && s.cfg.Moved() {
 		return errMoved
@@ -283,7 +273,7 @@ func (s *Store) bucketGone() error {
 	return nil
 }
 
-// absent is the answer for a key whose file is not there: kind only if the bucket is.
+// absent returns kind for a missing file, or ErrNoBucket if the whole bucket is missing.
 func (s *Store) absent(op, key string, kind error) error {
 	if err := s.bucketGone(); errors.Is(err, errNoMarker) || vfs.IsNotExist(err) {
 		return objectstore.Fail(op, key, objectstore.ErrNoBucket, err)
@@ -293,7 +283,7 @@ func (s *Store) absent(op, key string, kind error) error {
 	return objectstore.Fail(op, key, kind, nil)
 }
 
-// writable refuses changes.
+// writable returns an error if the store cannot accept writes.
 func (s *Store) writable(ctx context.Context, op, key string) error {
 	if s.cfg.ReadOnly {
 		return objectstore.Fail(op, key, objectstore.ErrDenied, errors.New("the bucket was opened read-only"))
@@ -322,8 +312,7 @@ func (s *Store) syncDir(dir string) error {
 	return err
 }
 
-// makeDir makes a folder and the names that lead to it durable. A folder that is there may have been made by a process that died
-// before it synced, so only folders that this store has synced are taken for durable.
+// makeDir creates a directory and its parents durably. It syncs existing ones once too, because their creator may have crashed before syncing.
 func (s *Store) makeDir(dir string) error {
 	s.mu.Lock()
 	done := s.made[dir]
@@ -365,7 +354,7 @@ func (s *Store) flock(ctx context.Context, name string) (unlock func() error, er
 	}
 }
 
-// lockKey excludes all others, here and in other processes, that make or remove a name with the same hash.
+// lockKey locks the key's hash stripe against other goroutines and processes.
 func (s *Store) lockKey(ctx context.Context, key string) (unlock func() error, err error) {
 	h := fnv.New32a()
 	_, _ = h.Write([]byte(key))
@@ -388,5 +377,5 @@ func (s *Store) lockKey(ctx context.Context, key string) (unlock func() error, e
 	}, nil
 }
 
-// sumOf is how a checksum stands in a part's name.
+// sumOf formats a checksum for a part's file name.
 func sumOf(crc uint32) string { return fmt.Sprintf("%08x", crc) }

@@ -32,7 +32,7 @@ func osFS(t testing.TB, dir string) *vfs.OS {
 	return f
 }
 
-// TestSuite runs over a real folder, and over one whose volume is not mounted any more.
+// TestSuite runs on a real directory and on an unmounted one.
 func TestSuite(t *testing.T) {
 	objecttest.Run(t, objecttest.Driver{Open: func(t *testing.T) (there, missing objectstore.Bucket) {
 		lost := t.TempDir()

@@ -21,7 +21,6 @@ func (c *counting) List(name string) ([]vfs.DirEntry, error) {
 	return all, err
 }
 
-// TestListReadsWhatItShows: a list costs what lies under its prefix, and not what lies beside it.
 func TestListReadsWhatItShows(t *testing.T) {
 	const topics, versions = 300, 3
 	f := &counting{FS: memfs.New(memfs.Options{})}

@@ -31,7 +31,7 @@ func (s *Store) Put(ctx context.Context, key string, c objectstore.Content, opts
 	return objectstore.Info{Key: key, Size: c.Size}, nil
 }
 
-// write makes a temporary file of contents, verified and synced. It removes what it can't finish.
+// write writes contents to a verified, fsynced temporary file. It removes the file on error.
 func (s *Store) write(ctx context.Context, contents []objectstore.Content) (string, error) {
 	name := s.tmpName()
 	f, err := s.fs.Create(name)
@@ -53,14 +53,14 @@ func (s *Store) write(ctx context.Context, contents []objectstore.Content) (stri
 	return name, nil
 }
 
-// copyTo writes a content behind off and returns the end. ErrCorrupt if it is not what it should be.
+// copyTo writes c at off and returns the end position, or ErrCorrupt on a checksum mismatch.
 func copyTo(ctx context.Context, f vfs.File, off int64, c objectstore.Content) (int64, error) {
 	var werr error
 	err := c.Check(ctx, func(p []byte) {
 		if werr == nil {
 			_, werr = f.WriteAt(p, off)
 		}
-		if werr == nil { // else all of it would go to the device at the end, and whoever writes there waits
+		if werr == nil { // otherwise one large fsync would stall other writers on the device
 			f.StartWriteback(off, int64(len(p)))
 		}
 		off += int64(len(p))
@@ -71,8 +71,7 @@ func copyTo(ctx context.Context, f vfs.File, off int64, c objectstore.Content) (
 	return off, err
 }
 
-// commit gives a synced temporary file its key, or removes it. After an error that is not an *objectstore.Error, the outcome is
-// unknown.
+// commit publishes a synced temporary file under key, or removes it on error. The outcome is unknown unless the error is an *objectstore.Error.
 func (s *Store) commit(ctx context.Context, tmp, key string, ifAbsent bool) (err error) {
 	defer func() {
 		if err != nil {
@@ -95,7 +94,7 @@ func (s *Store) commit(ctx context.Context, tmp, key string, ifAbsent bool) (err
 	case err == nil && st.Dir:
 		return errDirectory
 	case err == nil && ifAbsent:
-		// It is the answer to a question about durable things: who made it may have died before the sync of the folder.
+		// ErrExists implies durability, and the object's writer may have crashed before syncing the directory.
 		if err := s.syncDir(dir); err != nil {
 			return err
 		}
@@ -125,7 +124,7 @@ func (s *Store) open(op, key string) (vfs.File, int64, error) {
 	return f, size, nil
 }
 
-// Get implements objectstore.Bucket. It does not say that the object is durable; Head does.
+// Get implements objectstore.Bucket. Unlike Head, it does not imply durability.
 func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.ReadCloser, objectstore.Info, error) {
 	if err := objectstore.CheckRange(key, r); err != nil {
 		return nil, objectstore.Info{}, err
@@ -145,7 +144,7 @@ func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.Re
 	return objectstore.NewBody(&reader{ctx: ctx, Reader: io.NewSectionReader(f, r.Offset, n), Closer: f}, r, n, info), info, nil
 }
 
-// reader ends with its context. It lives as long as one call of Get does, body included, hence the field.
+// reader fails once its context is done. It holds the context because it lives for one Get.
 type reader struct {
 	ctx context.Context
 	io.Reader
@@ -159,7 +158,7 @@ func (r *reader) Read(p []byte) (int, error) {
 	return r.Reader.Read(p)
 }
 
-// Head implements objectstore.Bucket. It syncs the folder of the object.
+// Head implements objectstore.Bucket. It fsyncs the object's directory.
 func (s *Store) Head(ctx context.Context, key string) (objectstore.Info, error) {
 	if err := objectstore.CheckKey("head", key); err != nil {
 		return objectstore.Info{}, err
@@ -172,7 +171,7 @@ func (s *Store) Head(ctx context.Context, key string) (objectstore.Info, error) 
 		return objectstore.Info{}, err
 	}
 	err = f.Close()
-	if err == nil && !s.cfg.ReadOnly { // nobody writes a folder that was copied
+	if err == nil && !s.cfg.ReadOnly { // a read-only copy has no pending writes
 		if err := s.certain("head", key); err != nil {
 			return objectstore.Info{}, err
 		}
@@ -215,18 +214,17 @@ func (s *Store) remove(ctx context.Context, key string) (err error) {
 			return s.absent("delete", key, objectstore.ErrNoBucket)
 		}
 	}
-	// An earlier removal may not be durable yet, so the folder is synced whether or not there was a file.
+	// Sync even if the file was missing, because an earlier removal may not be durable.
 	for dir := path.Dir(key); err == nil; dir = path.Dir(dir) {
 		if err = s.syncDir(dir); !vfs.IsNotExist(err) && !errors.Is(err, syscall.ENOTDIR) {
 			break
 		}
-		err = nil // a folder that is not there has lost its files with it, and its own name is in the one above
+		err = nil // the directory is missing too, so sync its parent
 	}
 	return s.fail("delete", key, err)
 }
 
-// List implements objectstore.Bucket. It begins at the deepest folder that holds the whole prefix, walks in the order of keys, and reads only folders
-// that can hold some of the page: what lies beside the prefix costs nothing. Modified is not told.
+// List implements objectstore.Bucket. It reads only the directories that can contribute to the page, in key order. Modified is not set.
 func (s *Store) List(ctx context.Context, prefix, after string, limit int) (objectstore.Page, error) {
 	limit, err := objectstore.CheckList("list", prefix, after, limit)
 	if err != nil {
@@ -237,7 +235,7 @@ func (s *Store) List(ctx context.Context, prefix, after string, limit int) (obje
 	}
 	base := prefix[:strings.LastIndexByte(prefix, '/')+1]
 	if base != "" && objectstore.CheckKey("list", strings.TrimSuffix(base, "/")) != nil {
-		return objectstore.Page{}, nil // no key begins so; it may even lead out of the folder
+		return objectstore.Page{}, nil // no valid key has this prefix, and it might escape the directory
 	}
 	w := walk{s: s, prefix: prefix, after: after, limit: limit}
 	if err := w.dir(ctx, base); err != nil {
@@ -253,14 +251,14 @@ type walk struct {
 	page          objectstore.Page
 }
 
-// dir lists one folder; base is "" or ends with a slash.
+// dir adds one directory's objects to the page. base is "" or ends with a slash.
 func (w *walk) dir(ctx context.Context, base string) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
 	entries, err := w.s.fs.List(path.Clean(base))
 	if vfs.IsNotExist(err) || base != "" && (errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.ENOTDIR)) {
-		return nil // gone since, not ours, or an object: a list is a hint
+		return nil // removed, inaccessible or a file; listings are best effort
 	}
 	if err != nil {
 		return err
@@ -268,7 +266,7 @@ func (w *walk) dir(ctx context.Context, base string) error {
 	sortAsKeys(entries)
 	for _, e := range entries {
 		name := base + e.Name
-		if e.Name[0] == '.' { // in no key; .malachi is one
+		if e.Name[0] == '.' { // never part of a key; includes .malachi
 			continue
 		}
 		if e.Dir {

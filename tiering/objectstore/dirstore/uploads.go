@@ -19,7 +19,7 @@ import (
 
 const keyFile = "key"
 
-// sortAsKeys orders the entries of a folder as the keys below them are ordered: "a-b" before "a/c", because "-" < "/".
+// sortAsKeys sorts directory entries in key order: "a-b" before "a/c", because "-" < "/".
 func sortAsKeys(entries []vfs.DirEntry) {
 	name := func(e vfs.DirEntry) string {
 		if e.Dir {
@@ -30,7 +30,7 @@ func sortAsKeys(entries []vfs.DirEntry) {
 	slices.SortFunc(entries, func(a, b vfs.DirEntry) int { return cmp.Compare(name(a), name(b)) })
 }
 
-// upload is a folder of parts.
+// upload is a multipart upload, stored as a directory of parts.
 type upload struct {
 	s       *Store
 	key, id string
@@ -53,7 +53,7 @@ func (s *Store) StartUpload(ctx context.Context, key string, _ objectstore.PutOp
 	return u, nil
 }
 
-// begin makes the folder of an upload, whole or not at all.
+// begin atomically creates an upload's directory.
 func (s *Store) begin(ctx context.Context, u *upload) error {
 	note, err := s.write(ctx, []objectstore.Content{objectstore.ContentOf([]byte(u.key))})
 	if err != nil {
@@ -75,7 +75,7 @@ func (s *Store) begin(ctx context.Context, u *upload) error {
 	if err := s.syncDir(uploadDir); err != nil {
 		return err
 	}
-	// A folder that a power cut leaves with both names keeps one, and the old one would be swept with all parts below it.
+	// Make the old name's removal durable too, or after a power loss the parts could be swept as temporary files.
 	return s.syncDir(s.tmp)
 }
 
@@ -91,7 +91,7 @@ func (s *Store) ListUploads(ctx context.Context, prefix, after string, limit int
 		return objectstore.UploadPage{}, err
 	}
 	dirs, err := s.fs.List(uploadDir)
-	if vfs.IsNotExist(err) && s.bucketGone() == nil { // a folder that was only ever read
+	if vfs.IsNotExist(err) && s.bucketGone() == nil { // never opened for writing
 		return objectstore.UploadPage{}, nil
 	}
 	if err != nil {
@@ -117,7 +117,7 @@ func (s *Store) ListUploads(ctx context.Context, prefix, after string, limit int
 // keyOf reads the key of an upload; ErrNoUpload if there is none of this id.
 func (s *Store) keyOf(id string) (string, error) {
 	raw, err := hex.DecodeString(id)
-	if err != nil || len(raw) != 12 || hex.EncodeToString(raw) != id { // also keeps ids from leading elsewhere
+	if err != nil || len(raw) != 12 || hex.EncodeToString(raw) != id { // also prevents path traversal
 		return "", objectstore.Fail("upload", "", objectstore.ErrNoUpload, nil)
 	}
 	f, err := s.fs.Open(path.Join(uploadDir, id, keyFile))
@@ -143,7 +143,7 @@ func (u *upload) Key() string { return u.key }
 // ID implements objectstore.Upload.
 func (u *upload) ID() string { return u.id }
 
-// check is nil if the upload is there and is this key's.
+// check returns nil if the upload exists and belongs to its key.
 func (u *upload) check(op string) error {
 	if err := objectstore.CheckKey(op, u.key); err != nil {
 		return err
@@ -159,7 +159,7 @@ func (u *upload) check(op string) error {
 	return u.s.fail(op, u.key, err)
 }
 
-// partName names what a part holds, so that replacing one never changes a part that Parts has told.
+// partName includes the size and CRC, so that replacing a part never changes one that Parts has returned.
 func partName(p objectstore.Part) string {
 	return fmt.Sprintf("%05d-%d-%s", p.Number, p.Size, sumOf(p.Sum.CRC32C))
 }
@@ -246,7 +246,7 @@ func (u *upload) Parts(ctx context.Context) ([]objectstore.Part, error) {
 	}
 	parts, err := u.list()
 	if err == nil && !u.s.cfg.ReadOnly {
-		err = u.s.syncDir(u.dir()) // what is told must be durable
+		err = u.s.syncDir(u.dir()) // returned parts must be durable
 	}
 	if vfs.IsNotExist(err) {
 		return nil, u.s.absent("list parts", u.key, objectstore.ErrNoUpload)
@@ -254,7 +254,7 @@ func (u *upload) Parts(ctx context.Context) ([]objectstore.Part, error) {
 	if err != nil {
 		return nil, u.s.fail("list parts", u.key, err)
 	}
-	// A crash can leave two whole parts of one number. One is told; a sender that wants the other sends it again.
+	// A crash can leave two complete parts with one number. Return one; the caller can upload the other again.
 	return slices.CompactFunc(parts, func(a, b objectstore.Part) bool { return a.Number == b.Number }), nil
 }
 
@@ -273,7 +273,7 @@ func (u *upload) Complete(ctx context.Context, parts []objectstore.Part, opts ob
 	if err := u.s.commit(ctx, tmp, u.key, opts.IfAbsent); err != nil {
 		return objectstore.Info{}, u.s.fail("complete", u.key, err)
 	}
-	// The object is durable; what is left of the upload is only litter if this fails.
+	// The object is durable, so a failed cleanup only wastes space.
 	_ = u.remove()
 	return objectstore.Info{Key: u.key, Size: size}, nil
 }
@@ -302,7 +302,7 @@ func (u *upload) join(ctx context.Context, parts []objectstore.Part) (tmp string
 		if gone := u.check("complete"); gone != nil {
 			return "", 0, gone
 		}
-		return "", 0, fmt.Errorf("%w: a part is not there: %w", objectstore.ErrInvalid, err)
+		return "", 0, fmt.Errorf("%w: a part is missing: %w", objectstore.ErrInvalid, err)
 	}
 	return tmp, size, err
 }
@@ -354,7 +354,7 @@ func (u *upload) Abort(ctx context.Context) error {
 	return u.s.fail("abort", u.key, u.remove())
 }
 
-// remove drops the upload as a whole: its folder becomes a temporary one, so no upload ever has fewer parts than it had.
+// remove deletes the upload atomically by first renaming it into tmp.
 func (u *upload) remove() error {
 	dir := u.s.tmpName()
 	if err := u.s.fs.Rename(u.dir(), dir); err != nil {

@@ -1,9 +1,6 @@
-// Package miniostore is the driver for MinIO and its kin, on minio-go. The client's own retries are off: a call is one attempt
-// (package retry repeats), except that Head asks a second time to tell a missing object from a missing bucket, and puts look at
-// what they stored if the answer did not confirm it.
+// Package miniostore is the driver for MinIO and compatible stores, built on minio-go. Client retries are disabled in favor of package retry. A call makes one request, except that Head sends a second to distinguish a missing object from a missing bucket, and puts verify an inconclusive response.
 //
-// Every put and part carries the CRC32C that the caller knows in a signed header; the payload is not hashed a second time for the
-// signature. There are no goroutines of ours; the HTTP client keeps connections until Close.
+// Every put and part has its CRC32C in a signed header, so the payload is not hashed again for the signature. The package starts no goroutines; the HTTP client keeps connections until Close.
 package miniostore
 
 import (
@@ -27,15 +24,15 @@ import (
 
 const crcHeader = "x-amz-checksum-crc32c"
 
-// Config is the values of a bucket.
+// Config configures a Store.
 type Config struct {
 	// Endpoint is host:port. Bucket is addressed in the path.
 	Endpoint, Bucket string
 	// Plain speaks HTTP instead of HTTPS.
 	Plain bool
-	// Region; "" is us-east-1, which servers of one region take.
+	// Region defaults to us-east-1, which single-region servers accept.
 	Region string
-	// StorageClass of objects whose put names none; "" is the store's default.
+	// StorageClass is the default for puts; "" uses the store's default.
 	StorageClass string
 }
 
@@ -56,8 +53,7 @@ type Store struct {
 
 var _ objectstore.Bucket = (*Store)(nil)
 
-// Open makes a client. It asks the store nothing: a wrong bucket or wrong credentials show in the first call. ErrInvalid for values
-// that can't be right, ErrDenied if there are no credentials at all.
+// Open creates a client without sending a request, so a wrong bucket or wrong credentials fail on first use. Errors: ErrInvalid for a bad configuration, ErrDenied if there are no credentials.
 func Open(cfg Config, deps Deps) (*Store, error) {
 	if cfg.Region == "" {
 		cfg.Region = "us-east-1"
@@ -76,7 +72,7 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 		TLSHandshakeTimeout: 10 * time.Second, ExpectContinueTimeout: time.Second,
 		MaxIdleConns: 128, MaxIdleConnsPerHost: 128, IdleConnTimeout: 60 * time.Second,
 		ReadBufferSize: 128 << 10, WriteBufferSize: 128 << 10,
-		DisableCompression: true, // bytes are bytes
+		DisableCompression: true, // objects must not be transformed
 	}
 	core, err := minio.NewCore(cfg.Endpoint, &minio.Options{
 		Creds: creds, Secure: !cfg.Plain, Transport: definite{tr}, Region: cfg.Region, BucketLookup: minio.BucketLookupPath, MaxRetries: 1,
@@ -89,14 +85,13 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 	return s, nil
 }
 
-// Close drops idle connections. Calls that still run go on.
+// Close closes idle connections. Running calls continue.
 func (s *Store) Close() error {
 	s.http.CloseIdleConnections()
 	return nil
 }
 
-// definite keeps minio-go from taking any 404 for a missing object: one that does not come with the words of an object store is
-// turned into a failure, because a proxy or a wrong address answers so too. It also bounds what is taken into memory.
+// definite fails a 404 that has no S3 error body, so that minio-go does not mistake a proxy's response for a missing object. It also limits buffered responses.
 type definite struct{ http.RoundTripper }
 
 func (d definite) RoundTrip(req *http.Request) (*http.Response, error) {
@@ -115,13 +110,13 @@ func (d definite) RoundTrip(req *http.Request) (*http.Response, error) {
 		return nil, err
 	}
 	if !bytes.Contains(body, []byte("<Code>")) {
-		return nil, fmt.Errorf("404 without an object store's error: is %s the address of one?", req.URL.Host)
+		return nil, fmt.Errorf("404 without an S3 error code: check that %s is an object store", req.URL.Host)
 	}
 	resp.Body = io.NopCloser(bytes.NewReader(body))
 	return resp, nil
 }
 
-// fail makes an *objectstore.Error of what minio-go says.
+// fail converts a minio-go error to an *objectstore.Error.
 func (s *Store) fail(ctx context.Context, op, key string, err error) error {
 	err = s3code.Fail(ctx, op, key, err, answer)
 	if e, ok := errors.AsType[*objectstore.Error](err); ok && e.Code == objectstore.CodeExpiredToken {
@@ -130,18 +125,18 @@ func (s *Store) fail(ctx context.Context, op, key string, err error) error {
 	return err
 }
 
-// answer is what the store has answered, if it has.
+// answer extracts the store's response from err, if there is one.
 func answer(err error) (a s3code.Answer) {
 	if resp, ok := errors.AsType[minio.ErrorResponse](err); ok {
 		a = s3code.Answer{Status: resp.StatusCode, Code: resp.Code, Message: resp.Message, RequestID: resp.RequestID}
-		if strings.Contains(a.Code, " ") { // it is only the status in words
+		if strings.Contains(a.Code, " ") { // just the HTTP status text
 			a.Code = ""
 		}
 	}
 	return a
 }
 
-// sum reads what a store says of checksums.
+// sum parses the checksum headers of a response.
 func sum(crc, mode string) objectstore.Checksum {
 	c := objectstore.ParseChecksum(crc)
 	if mode == "COMPOSITE" && c.Kind == objectstore.Full {

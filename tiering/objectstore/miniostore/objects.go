@@ -49,7 +49,7 @@ func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.Re
 	if r == objectstore.Whole {
 		info.Sum = sum(o.ChecksumCRC32C, o.ChecksumMode)
 		if n < 0 {
-			err = objectstore.Fail("get", key, objectstore.ErrUnavailable, errors.New("the answer does not say how long the object is"))
+			err = objectstore.Fail("get", key, objectstore.ErrUnavailable, errors.New("the response has no content length"))
 		}
 	} else {
 		info.Size, n, err = s3code.ContentRange(key, r, header.Get("Content-Range"))
@@ -75,12 +75,12 @@ func (s *Store) Head(ctx context.Context, key string) (objectstore.Info, error) 
 		})
 	}
 	if o.Size < 0 {
-		return objectstore.Info{}, objectstore.Fail("head", key, objectstore.ErrUnavailable, errors.New("the answer does not say how long the object is"))
+		return objectstore.Info{}, objectstore.Fail("head", key, objectstore.ErrUnavailable, errors.New("the response has no content length"))
 	}
 	return objectstore.Info{Key: key, Size: o.Size, ETag: o.ETag, Sum: sum(o.ChecksumCRC32C, o.ChecksumMode), Modified: o.LastModified}, nil
 }
 
-// List implements objectstore.Bucket. Whether there is more shows in one object beyond the page.
+// List implements objectstore.Bucket. It reads one extra object to determine More.
 func (s *Store) List(ctx context.Context, prefix, after string, limit int) (objectstore.Page, error) {
 	limit, err := objectstore.CheckList("list", prefix, after, limit)
 	if err != nil {
@@ -105,7 +105,7 @@ func (s *Store) List(ctx context.Context, prefix, after string, limit int) (obje
 	return page, nil
 }
 
-// Delete implements objectstore.Bucket. A key of which the answer says nothing is not known to be gone.
+// Delete implements objectstore.Bucket. A key that the response omits has an unknown outcome.
 func (s *Store) Delete(ctx context.Context, keys []string) []error {
 	errs, ok := objectstore.CheckDelete(keys)
 	if !ok || len(keys) == 0 {
@@ -142,7 +142,7 @@ func (s *Store) Delete(ctx context.Context, keys []string) []error {
 		if answer, ok := said[key]; ok {
 			errs[i] = answer
 		} else if errs[i] = s.fail(ctx, "delete", key, context.Cause(ctx)); errs[i] == nil {
-			errs[i] = objectstore.Fail("delete", key, objectstore.ErrUnavailable, errors.New("the answer does not name the key"))
+			errs[i] = objectstore.Fail("delete", key, objectstore.ErrUnavailable, errors.New("the response omits the key"))
 		}
 	}
 	return errs

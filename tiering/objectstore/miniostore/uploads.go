@@ -15,7 +15,7 @@ type uploads struct{ s *Store }
 
 // Start implements multipart.Client.
 func (u uploads) Start(ctx context.Context, key string, opts objectstore.PutOptions) (string, error) {
-	opts.IfAbsent = false // judged by Complete
+	opts.IfAbsent = false // evaluated by Complete
 	id, err := u.s.core.NewMultipartUpload(ctx, u.s.cfg.Bucket, key, u.s.putOptions(opts, map[string]string{"x-amz-checksum-algorithm": "CRC32C"}))
 	return id, u.s.fail(ctx, "start upload", key, err)
 }

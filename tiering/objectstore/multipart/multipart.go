@@ -1,7 +1,6 @@
-// Package multipart makes objectstore's uploads of the multipart requests of S3, for the drivers that speak it. What it checks, compares and repeats for a page is
-// the same for all; a driver sends the requests with its library.
+// Package multipart implements objectstore.Upload on S3 multipart requests. It holds the validation, verification and pagination that the S3 drivers share; each driver sends the requests with its own library.
 //
-// It keeps nothing: an upload lasts in the store. All is safe for concurrent use.
+// It keeps no state and is safe for concurrent use.
 package multipart
 
 import (
@@ -11,26 +10,26 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// Client sends one request a call. It gets what the contract allows only, and fails with an *objectstore.Error.
+// Client sends one request per call. Arguments are already validated. Errors must be *objectstore.Error.
 type Client interface {
 	Start(ctx context.Context, key string, opts objectstore.PutOptions) (id string, err error)
-	// PutPart sends the body, which reads c. Of the answer it tells the tag and the checksum.
+	// PutPart sends body, which reads c, and returns the response's tag and checksum.
 	PutPart(ctx context.Context, key, id string, number int, body *objectstore.Sender, c objectstore.Content) (objectstore.Part, error)
-	// Parts is one page, of the parts after a number.
+	// Parts returns one page of the parts after the given number.
 	Parts(ctx context.Context, key, id string, after int) (parts []objectstore.Part, more bool, err error)
-	// Complete tells the object's ETag and checksum.
+	// Complete returns the object's ETag and checksum.
 	Complete(ctx context.Context, key, id string, parts []objectstore.Part, ifAbsent bool) (objectstore.Info, error)
 	Abort(ctx context.Context, key, id string) error
-	// List is one page, of the uploads behind a place. next is the place behind the page, if there is more.
+	// List returns one page of uploads after a marker, and the next marker if there are more.
 	List(ctx context.Context, prefix string, after Place, limit int) (page objectstore.UploadPage, next Place, err error)
-	// Confirm looks whether the store has what it was sent.
+	// Confirm verifies that the store has what was sent.
 	Confirm(ctx context.Context, op string, want objectstore.Want, info objectstore.Info) (objectstore.Info, error)
 }
 
-// Place is where a page of uploads begins: behind this upload of this key, or behind all of the key if ID is empty.
+// Place is a pagination position: after this upload, or after all uploads of Key if ID is empty.
 type Place struct{ Key, ID string }
 
-// Uploads are the methods of an objectstore.Bucket that are about uploads.
+// Uploads implements the multipart methods of objectstore.Bucket.
 type Uploads struct{ Client Client }
 
 // StartUpload implements objectstore.Bucket.
@@ -43,7 +42,7 @@ func (u Uploads) StartUpload(ctx context.Context, key string, opts objectstore.P
 		return nil, err
 	}
 	if id == "" {
-		return nil, objectstore.Fail("start upload", key, objectstore.ErrUnavailable, errors.New("the answer has no upload id"))
+		return nil, objectstore.Fail("start upload", key, objectstore.ErrUnavailable, errors.New("the response has no upload id"))
 	}
 	return u.ResumeUpload(key, id), nil
 }
@@ -66,7 +65,7 @@ func (u Uploads) ListUploads(ctx context.Context, prefix, after string, limit in
 			return page.WholeKeys(), nil
 		}
 		if next.Key <= at.Key {
-			return objectstore.UploadPage{}, objectstore.Fail("list uploads", prefix, objectstore.ErrUnavailable, errors.New("the store says that there is more and does not go on"))
+			return objectstore.UploadPage{}, objectstore.Fail("list uploads", prefix, objectstore.ErrUnavailable, errors.New("the listing is truncated but does not advance"))
 		}
 		at = next
 	}
@@ -95,7 +94,7 @@ func (u *upload) PutPart(ctx context.Context, number int, c objectstore.Content)
 		return objectstore.Part{}, body.Blame("put part", u.key, err)
 	}
 	p.Number, p.Size = number, c.Size
-	// Without the store's word the whole object is read back after Complete.
+	// If the store reports no checksum, the whole object is read back after Complete.
 	_, err = objectstore.WantContent(c).Confirms("put part", u.key, p.Size, p.Sum)
 	return p, err
 }
@@ -115,7 +114,7 @@ func (u *upload) Parts(ctx context.Context) ([]objectstore.Part, error) {
 			return parts, nil
 		}
 		if len(page) == 0 || len(parts) > objectstore.MaxParts {
-			return nil, objectstore.Fail("list parts", u.key, objectstore.ErrUnavailable, errors.New("the store's pages do not come to an end"))
+			return nil, objectstore.Fail("list parts", u.key, objectstore.ErrUnavailable, errors.New("the part listing does not terminate"))
 		}
 	}
 }

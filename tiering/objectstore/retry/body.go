@@ -41,7 +41,7 @@ func (s *stream) close() error {
 	return err
 }
 
-// open gets the answer to a get; its body is not read yet.
+// open sends a GET with retries and returns the unread body.
 func (b *Bucket) open(ctx context.Context, key string, r objectstore.Range) (*stream, objectstore.Info, error) {
 	var s *stream
 	var info objectstore.Info
@@ -63,20 +63,19 @@ func (b *Bucket) open(ctx context.Context, key string, r objectstore.Range) (*st
 	return s, info, err
 }
 
-// body reads a range through as many streams as it takes. Used by one goroutine. It lives as long as one call of Get does, hence
-// the context.
+// body reads a range, resuming with a new GET when a stream fails. It lives for one Get and is not safe for concurrent use.
 type body struct {
 	b         *Bucket
 	ctx       context.Context
 	info      objectstore.Info
 	next, end int64 // bytes of the object that are still to come
 	stream    *stream
-	left      time.Duration // that reads of this stream may still take
+	left      time.Duration // remaining time budget of this stream
 	failed    int
 	pauses    pause.Backoff
 	whole     bool // compare with the store's checksum
 	crc       uint32
-	err       error // sticks
+	err       error // sticky
 }
 
 // Read implements io.Reader.
@@ -89,7 +88,7 @@ func (o *body) Read(p []byte) (int, error) {
 		}
 		switch {
 		case n > 0:
-			return n, nil // an error comes again with the next read
+			return n, nil // the next read repeats any error
 		case err == nil:
 		case errors.Is(err, io.EOF):
 			o.err = o.finish()
@@ -113,12 +112,12 @@ func (o *body) read(p []byte) (int, error) {
 
 func (o *body) finish() error {
 	if o.whole && o.crc != o.info.Sum.CRC32C {
-		return objectstore.Fail("get", o.info.Key, objectstore.ErrCorrupt, fmt.Errorf("CRC32C %08x, the store keeps %08x", o.crc, o.info.Sum.CRC32C))
+		return objectstore.Fail("get", o.info.Key, objectstore.ErrCorrupt, fmt.Errorf("CRC32C is %08x, but the store reports %08x", o.crc, o.info.Sum.CRC32C))
 	}
 	return io.EOF
 }
 
-// resume opens a new stream where the old one died; the error to end with otherwise.
+// resume opens a new stream where the old one failed, or returns the final error.
 func (o *body) resume(err error) error {
 	o.b.limit.died(err)
 	o.failed++
@@ -134,7 +133,7 @@ func (o *body) resume(err error) error {
 		return err
 	}
 	if info.Size != o.info.Size || info.ETag != o.info.ETag {
-		err := objectstore.Fail("get", o.info.Key, objectstore.ErrCorrupt, errors.New("another object stands under the key since its first bytes were read"))
+		err := objectstore.Fail("get", o.info.Key, objectstore.ErrCorrupt, errors.New("the object was replaced during the read"))
 		return errors.Join(err, s.close())
 	}
 	o.stream, o.left = s, o.b.cfg.Silence+o.b.transfer(o.end-o.next)

@@ -150,7 +150,7 @@ func (w world) every(do func(op string, call func(ctx context.Context) error)) {
 	do("abort", func(ctx context.Context) error { return up.Abort(ctx) })
 }
 
-// TestBurst: a burst of refusals is waited out by every call; one that does not end is told as what it is.
+// Persistent throttling is returned as ErrThrottled.
 func TestBurst(t *testing.T) {
 	for fault, want := range map[memstore.FaultKind]error{memstore.Throttle503: objectstore.ErrThrottled, memstore.Internal500: objectstore.ErrUnavailable} {
 		in(t, memstore.Config{}, func(w world) {
@@ -212,7 +212,6 @@ func (w world) completeOne(ctx context.Context) error {
 	return err
 }
 
-// TestHang: a store that takes a request and never answers.
 func TestHang(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		w.mem.Inject(memstore.Fault{Kind: memstore.HangBefore})
@@ -240,7 +239,7 @@ func TestHang(t *testing.T) {
 	})
 }
 
-// TestHangAfterHeaders: bodies stop in the middle, answers are lost although the work was done.
+// Bodies stall midway, and responses to completed requests are lost.
 func TestHangAfterHeaders(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		w.seed("o")
@@ -266,7 +265,7 @@ func TestHangAfterHeaders(t *testing.T) {
 	})
 }
 
-// TestSlow: a body that trickles is given up when it took longer than the lowest rate, also if it never stops.
+// A body below MinRate fails even if it never stops.
 func TestSlow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := retry.Wrap(trickle{}, retry.Config{})
@@ -308,7 +307,6 @@ func (d drop) Read(p []byte) (int, error) {
 
 func (drop) Close() error { return nil }
 
-// TestSlowPut: a put that goes on for minutes is fine as long as it moves and is not too slow; one byte at a time is.
 func TestSlowPut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := objectstore.ContentOf(objecttest.Bytes(100 << 20)) // 400 s at the lowest rate, and a minute
@@ -348,7 +346,7 @@ func (s slow) Put(ctx context.Context, key string, c objectstore.Content, _ obje
 	return objectstore.Info{Key: key, Size: c.Size}, nil
 }
 
-// TestLostReply: what was done and not told.
+// Requests take effect but their responses are lost.
 func TestLostReply(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		w.mem.Inject(memstore.Fault{Kind: memstore.LostReply, Times: 1})
@@ -406,7 +404,6 @@ func TestLostReply(t *testing.T) {
 	})
 }
 
-// TestTwice: a completion that something in between repeated.
 func TestTwice(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		for _, key := range []string{"raw", "u"} {
@@ -437,7 +434,6 @@ func TestTwice(t *testing.T) {
 	})
 }
 
-// TestShortBody: an end that comes early is an error of the driver, and another stream for whoever reads through this package.
 func TestShortBody(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		w.seed("o")
@@ -462,7 +458,6 @@ func TestShortBody(t *testing.T) {
 	})
 }
 
-// TestReplaced: a stream does not go on in another object.
 func TestReplaced(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		w.seed("o")
@@ -477,7 +472,7 @@ func TestReplaced(t *testing.T) {
 	})
 }
 
-// TestWrongBody: a flipped bit is found where there is something to compare with, and the contract says where there is not.
+// Detection requires a whole-object checksum.
 func TestWrongBody(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		w.seed("o")
@@ -518,7 +513,7 @@ func TestWrongBody(t *testing.T) {
 	}
 }
 
-// TestStaleList: a list misses what exists and shows what is gone; Head and Settle are the truth.
+// Listings are stale, while Head and Verify are authoritative.
 func TestStaleList(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		w.seed("old")
@@ -537,7 +532,6 @@ func TestStaleList(t *testing.T) {
 	})
 }
 
-// TestDelayed: an object that was taken and is not shown yet is neither missing nor confirmed.
 func TestDelayed(t *testing.T) {
 	for _, none := range []bool{false, true} {
 		in(t, memstore.Config{NoChecksums: none}, func(w world) {
@@ -553,7 +547,7 @@ func TestDelayed(t *testing.T) {
 	}
 }
 
-// TestDelete: what a store says of a deletion, and what it did.
+// Delete results are compared with what the store actually removed.
 func TestDelete(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		keys := []string{"a", "b", "c", "d"}
@@ -585,7 +579,6 @@ func TestDelete(t *testing.T) {
 	})
 }
 
-// TestConditions: 409 is asked again, 412 is an answer.
 func TestConditions(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		w.mem.Inject(memstore.Fault{Kind: memstore.Conflict409, Op: memstore.Put, Times: 2})
@@ -611,7 +604,7 @@ func TestConditions(t *testing.T) {
 	})
 }
 
-// TestClock: far apart is a refusal that says so; near is only a wrong date.
+// A large skew is rejected with its own code. A small one only affects timestamps.
 func TestClock(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		for _, skew := range []time.Duration{-time.Hour, 365 * 24 * time.Hour} {
@@ -654,7 +647,7 @@ func TestExpiredDelete(t *testing.T) {
 	})
 }
 
-// TestExpired: credentials that expire in the middle of an upload; once is renewed, for good is a refusal, and nothing is lost.
+// Permanently expired credentials fail without losing uploaded parts.
 func TestExpired(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		up, err := w.b.StartUpload(w.Context(), "u", objectstore.PutOptions{})
@@ -689,7 +682,7 @@ func TestExpired(t *testing.T) {
 	})
 }
 
-// TestCallerLeaves: the caller's context ends a call at once, in an attempt, in a pause, in the queue and in a body.
+// This covers attempts, backoff, the queue and bodies.
 func TestCallerLeaves(t *testing.T) {
 	for name, fault := range map[string]memstore.Fault{"attempt": {Kind: memstore.HangBefore}, "pause": {Kind: memstore.Throttle503}} {
 		in(t, memstore.Config{}, func(w world) {
@@ -738,7 +731,6 @@ func TestIdleReader(t *testing.T) {
 	})
 }
 
-// TestLimit: a store that throttles sees fewer requests at a time, one that has recovered sees more again, and nobody waits for ever.
 func TestLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mem := memstore.New(memstore.Config{Latency: 50 * time.Millisecond})

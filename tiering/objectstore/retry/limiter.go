@@ -10,7 +10,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// cutEvery is the shortest time between two cuts: one burst of refusals is one reason.
+// cutEvery makes a burst of throttling count as one event.
 const cutEvery = time.Second
 
 // limiter lets a changing number of requests run: additive increase, multiplicative decrease.
@@ -28,7 +28,7 @@ func newLimiter(highest int) *limiter {
 	return &limiter{limit: float64(highest), max: float64(highest)}
 }
 
-// acquire waits for a turn; the cause if ctx ends first.
+// acquire waits for a slot, or returns ctx's cause.
 func (l *limiter) acquire(ctx context.Context) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
@@ -60,7 +60,7 @@ func (l *limiter) acquire(ctx context.Context) error {
 	return context.Cause(ctx)
 }
 
-// release ends a request and learns from its outcome.
+// release frees a slot and adjusts the limit based on err.
 func (l *limiter) release(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -69,14 +69,14 @@ func (l *limiter) release(err error) {
 	l.wake()
 }
 
-// died learns from a body that ended early, whose request was released before.
+// died accounts for a body that failed after its slot was released.
 func (l *limiter) died(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.learn(err)
 }
 
-// learn moves the limit. Under mu.
+// learn updates the limit and statistics for one result. Called with mu held.
 func (l *limiter) learn(err error) {
 	if errors.Is(err, ErrStalled) {
 		l.stats.Stalled++
@@ -84,18 +84,18 @@ func (l *limiter) learn(err error) {
 	if objectstore.Unknown(err) || errors.Is(err, objectstore.ErrThrottled) {
 		l.stats.Failed++
 	}
-	// A 503 without words is no "throttled" to the caller, because something may have been done, but it is a reason to go slower.
+	// A bare 503 is not ErrThrottled, because the request may have taken effect, but it still lowers the limit.
 	if errors.Is(err, objectstore.ErrThrottled) || status(err) == 503 {
 		l.stats.Throttled++
 		if now := time.Now(); now.Sub(l.cut) >= cutEvery {
 			l.cut, l.limit = now, max(1, l.limit/2)
 		}
-	} else if !objectstore.Unknown(err) { // any definite answer is a sign of health
+	} else if !objectstore.Unknown(err) { // any definite response indicates a healthy store
 		l.limit = min(l.max, l.limit+1/l.limit)
 	}
 }
 
-// wake gives turns. Under mu.
+// wake grants free slots in FIFO order. Called with mu held.
 func (l *limiter) wake() {
 	for l.running < int(l.limit) && l.waiting.Len() > 0 {
 		turn, _ := l.waiting.Remove(l.waiting.Front()).(chan struct{})

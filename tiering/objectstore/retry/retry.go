@@ -1,22 +1,12 @@
-// Package retry wraps a driver so that every call ends, is repeated where that is safe, and does not press a store that asks to slow
-// down. It is a Bucket over a Bucket.
+// Package retry wraps a bucket with deadlines, retries and an adaptive concurrency limit.
 //
-// Deadlines. An attempt ends when nothing has moved for Config.Silence (no byte sent or read, no answer), or when it has taken so
-// long in all that its bytes went slower than Config.MinRate. It then fails with ErrStalled, which is an ErrUnavailable. What the
-// caller of a body does between two reads does not count. The caller's own context ends a call at once, and is never repeated
-// beyond.
+// An attempt fails with ErrStalled, an ErrUnavailable, if it makes no progress for Config.IdleTimeout or averages less than Config.MinRate. Time between a caller's reads does not count. Canceling the caller's context ends a call immediately.
 //
-// Repetition. ErrThrottled and ErrUnavailable are repeated up to Config.Attempts times with growing, random pauses; a deletion only
-// for the keys that need it; a store's word that bytes were damaged on the way, and expired credentials, once. All other errors are
-// answers. A body whose stream dies goes on where it died, if the store still describes the same object.
+// ErrThrottled and ErrUnavailable are retried, up to Config.Attempts attempts, with jittered exponential backoff. A delete retries only the failed keys. Expired credentials and corruption in transit are retried once. Other errors are final. A broken body resumes where it stopped, if the object is unchanged.
 //
-// What repetition must not hide: a put with IfAbsent that finds an object after an attempt with an unknown outcome is
-// ErrUnavailable and not ErrExists, because the object may be its own. An upload that is gone when it is completed is compared with
-// what the store has: the same bytes are success.
+// If a conditional put finds an object after an attempt with an unknown outcome, it returns ErrUnavailable instead of ErrExists, because the object may be its own. If a multipart upload no longer exists at completion, a matching object counts as success.
 //
-// Limit. At most so many requests run at once as the store takes: the limit is halved when it throttles, at most once a second, and
-// grows by one for as many good answers as it is large. Waiting callers are served in order. There are no goroutines; one lock
-// guards the limit and is never held over a call.
+// The concurrency limit halves on throttling, at most once per second, and grows by one per limit's worth of good responses. Waiters are served in order. There are no goroutines, and the lock is never held during a call.
 package retry
 
 import (
@@ -31,20 +21,20 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// ErrStalled: an attempt was given up because nothing, or too little, moved. Always under an ErrUnavailable.
+// ErrStalled means that an attempt made too little progress. It is always wrapped in an ErrUnavailable.
 var ErrStalled = errors.New("the store stalled")
 
-// Config is values; the zero value of each takes the default.
+// Config configures a Bucket. Zero values use the defaults.
 type Config struct {
 	// Attempts in all, first one included. Default 5.
 	Attempts int
-	// FirstPause and MaxPause bound the pauses, which double. Each is drawn between half and all of it. Default 100 ms and 10 s.
+	// FirstPause and MaxPause bound the exponential backoff. Each delay is jittered to 50-100%. Defaults 100 ms and 10 s.
 	FirstPause, MaxPause time.Duration
-	// Silence is how long nothing may move. Default 60 s. Completing an upload may take five times as long.
+	// Silence limits the time without progress. Default 60 s. Completing an upload may take five times as long.
 	Silence time.Duration
-	// MinRate in bytes per second below which a transfer is given up. Default 256 KiB/s.
+	// MinRate is the minimum transfer rate in bytes per second. Default 256 KiB/s.
 	MinRate int64
-	// MaxConcurrent is the highest limit of requests at a time, and the first. Default 64.
+	// MaxConcurrent is the initial and maximum concurrency limit. Default 64.
 	MaxConcurrent int
 }
 
@@ -57,7 +47,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// completeFactor times Silence is how long completing an upload may take: stores copy then.
+// completeFactor extends IdleTimeout for completing an upload, when stores copy the data.
 const completeFactor = 5
 
 // Bucket is the wrapped bucket.
@@ -84,33 +74,33 @@ func (b *Bucket) Close() error {
 	return nil
 }
 
-// Watch has seen told of every request when it has ended: of a get, when its first bytes are there. Before the first call; seen must return at once.
+// Watch registers a callback that runs after each request, or at the first byte of a GET. Call it before using the bucket. The callback must not block.
 func (b *Bucket) Watch(seen func(op string, err error, took time.Duration)) { b.seen = seen }
 
 // Stats is a snapshot for telemetry.
 type Stats struct {
 	Limit, Running, Waiting int   // requests
-	Requests, Failed        int64 // attempts since the start; Failed with any error but a definite answer
+	Requests, Failed        int64 // attempts; Failed counts throttling and unknown outcomes
 	Throttled, Stalled      int64
 }
 
-// Stats returns the figures of now.
+// Stats returns the current statistics.
 func (b *Bucket) Stats() Stats { return b.limit.snapshot() }
 
-// call is one call in all its attempts.
+// call is the retry state of one operation.
 type call struct {
 	op, key string
 	silence time.Duration
 	size    int64 // bytes that an attempt moves
 
-	anew bool // a conflict ends it: whoever calls has to begin with a new upload
+	anew bool // a 409 is final, because the caller must start a new upload
 
 	failed  int
 	unknown bool // an attempt failed and may have been carried out
-	renewed bool // credentials, or bytes that were damaged on the way
+	renewed bool // for expired credentials or corruption in transit
 }
 
-// do carries out attempts until one is definite.
+// do runs attempt until it succeeds, fails definitely or runs out of attempts.
 func (b *Bucket) do(ctx context.Context, c call, attempt func(ctx context.Context, moved func()) error) error {
 	pauses := b.pauses()
 	for {
@@ -120,7 +110,7 @@ func (b *Bucket) do(ctx context.Context, c call, attempt func(ctx context.Contex
 		}
 		c.failed++
 		if errors.Is(err, objectstore.ErrExists) && c.unknown {
-			err = objectstore.Fail(c.op, c.key, objectstore.ErrUnavailable, fmt.Errorf("an earlier attempt may have created what is there now: %w", errExists(err)))
+			err = objectstore.Fail(c.op, c.key, objectstore.ErrUnavailable, fmt.Errorf("an earlier attempt may have created the existing object: %w", errExists(err)))
 			return counted(err, c.failed)
 		}
 		if ctx.Err() != nil || c.failed == b.cfg.Attempts || !c.again(err) {
@@ -138,7 +128,7 @@ func (b *Bucket) pauses() pause.Backoff {
 	return pause.Backoff{First: b.cfg.FirstPause, Most: b.cfg.MaxPause}
 }
 
-// errExists is err's text without its kind: that it exists must not be seen in what says the opposite.
+// errExists keeps only err's message, so that the result does not match ErrExists.
 func errExists(err error) error { return errors.New(err.Error()) }
 
 // once is one attempt with its deadlines, under the limit.
@@ -157,7 +147,7 @@ func (b *Bucket) once(ctx context.Context, c call, attempt func(ctx context.Cont
 	return err
 }
 
-// transfer is the longest that a transfer may take.
+// transfer returns the time that size bytes take at MinRate.
 func (b *Bucket) transfer(size int64) time.Duration {
 	return time.Duration(float64(size) / float64(b.cfg.MinRate) * float64(time.Second))
 }
@@ -174,7 +164,7 @@ func (c *call) again(err error) bool {
 	if !errors.As(err, &e) || c.renewed {
 		return false
 	}
-	// The store, not the content, says that bytes are wrong: they were damaged on the way to it.
+	// A checksum error from the store, not from the content, means corruption in transit.
 	c.renewed = e.Code == objectstore.CodeExpiredToken || errors.Is(err, objectstore.ErrCorrupt) && e.Status != 0
 	return c.renewed
 }
@@ -195,7 +185,7 @@ func kind(err error) error {
 	return objectstore.ErrUnavailable
 }
 
-// counted notes the attempts in an error.
+// counted records the number of attempts in err.
 func counted(err error, attempts int) error {
 	if e, ok := err.(*objectstore.Error); ok && attempts > 1 {
 		c := *e
@@ -232,7 +222,7 @@ func (b *Bucket) List(ctx context.Context, prefix, after string, limit int) (pag
 	return page, err
 }
 
-// Delete implements objectstore.Bucket. Keys that failed in a way that is worth it are tried again, the others are not.
+// Delete implements objectstore.Bucket. It retries only the keys with retryable errors.
 func (b *Bucket) Delete(ctx context.Context, keys []string) []error {
 	errs := make([]error, len(keys))
 	left := make([]int, len(keys)) // into keys
@@ -240,7 +230,7 @@ func (b *Bucket) Delete(ctx context.Context, keys []string) []error {
 		left[i] = i
 	}
 	c := call{op: "delete", silence: b.cfg.Silence}
-	_ = b.do(ctx, c, func(ctx context.Context, _ func()) error { // each answer is in errs
+	_ = b.do(ctx, c, func(ctx context.Context, _ func()) error { // results are in errs
 		batch := make([]string, len(left))
 		for i, k := range left {
 			batch[i] = keys[k]
@@ -251,7 +241,7 @@ func (b *Bucket) Delete(ctx context.Context, keys []string) []error {
 		before, renewed := c.renewed, false
 		for i, err := range b.inner.Delete(ctx, batch) {
 			errs[left[i]] = counted(err, c.failed)
-			c.renewed = before // what is worth another attempt once is so for every key of the request
+			c.renewed = before // the single retry applies to every key of the request
 			if err != nil && c.again(err) {
 				again, worst = append(again, left[i]), err
 			}
@@ -292,7 +282,7 @@ func (b *Bucket) PutDamaged(ctx context.Context, key string) error {
 	var refused error
 	err := b.do(ctx, call{op: "put", key: key, silence: b.cfg.Silence}, func(ctx context.Context, _ func()) error {
 		err := objectstore.PutDamaged(ctx, b.inner, key)
-		if errors.Is(err, objectstore.ErrCorrupt) { // here it is an answer, and not worth another attempt
+		if errors.Is(err, objectstore.ErrCorrupt) { // the expected result, so do not retry
 			refused, err = err, nil
 		}
 		return err

@@ -7,7 +7,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// StartUpload implements objectstore.Bucket. Each attempt whose answer was lost may leave an upload behind.
+// StartUpload implements objectstore.Bucket. Each lost response may leave an orphaned upload.
 func (b *Bucket) StartUpload(ctx context.Context, key string, opts objectstore.PutOptions) (objectstore.Upload, error) {
 	var up objectstore.Upload
 	err := b.do(ctx, call{op: "start upload", key: key, silence: b.cfg.Silence}, func(ctx context.Context, _ func()) (err error) {
@@ -54,7 +54,7 @@ func (u *upload) Parts(ctx context.Context) (parts []objectstore.Part, err error
 	return parts, err
 }
 
-// Complete implements objectstore.Upload. If the upload is gone, an object of the very parts is success.
+// Complete implements objectstore.Upload. If the upload no longer exists, a matching object counts as success.
 func (u *upload) Complete(ctx context.Context, parts []objectstore.Part, opts objectstore.PutOptions) (info objectstore.Info, err error) {
 	var size int64
 	for _, p := range parts {

@@ -9,8 +9,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// watchdog ends a context, which it makes and which lives as long as it does, when nothing moves or when all took too long. Its timers
-// hold no goroutine.
+// watchdog cancels its context after an idle timeout or a total timeout. It uses no goroutine.
 type watchdog struct {
 	ctx     context.Context
 	cancel  context.CancelCauseFunc
@@ -19,16 +18,16 @@ type watchdog struct {
 	total   *time.Timer
 }
 
-// watch begins. stop must be called.
+// watch starts a watchdog. The caller must call stop.
 func watch(ctx context.Context, silence, total time.Duration) *watchdog {
 	ctx, cancel := context.WithCancelCause(ctx)
 	w := &watchdog{ctx: ctx, cancel: cancel, silence: silence}
-	w.quiet = time.AfterFunc(silence, func() { cancel(fmt.Errorf("%w: nothing moved for %v", ErrStalled, silence)) })
+	w.quiet = time.AfterFunc(silence, func() { cancel(fmt.Errorf("%w: no progress for %v", ErrStalled, silence)) })
 	w.total = time.AfterFunc(total, func() { cancel(fmt.Errorf("%w: not done after %v", ErrStalled, total)) })
 	return w
 }
 
-// moved says that a byte or an answer came.
+// moved resets the idle timer.
 func (w *watchdog) moved() { w.quiet.Reset(w.silence) }
 
 func (w *watchdog) stop() {
@@ -37,7 +36,7 @@ func (w *watchdog) stop() {
 	w.cancel(nil)
 }
 
-// watched is a content that tells when it is read.
+// watched wraps c to call moved after each read.
 func watched(c objectstore.Content, moved func()) objectstore.Content {
 	if c.Bytes != nil {
 		c.Bytes = movingReader{c.Bytes, moved}

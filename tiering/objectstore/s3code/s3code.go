@@ -1,5 +1,4 @@
-// Package s3code reads the answers of stores that speak S3, for the drivers that do: which kind of error is it, and which bytes are
-// sent.
+// Package s3code interprets S3 responses for the S3 drivers: error codes and content ranges.
 package s3code
 
 import (
@@ -39,7 +38,7 @@ var kinds = map[string]error{
 
 	"InvalidRange": objectstore.ErrRange,
 
-	// 4xx codes that say nothing about the call: it may do next time.
+	// Transient errors, some with a 4xx status.
 	"ConditionalRequestConflict": objectstore.ErrUnavailable,
 	"OperationAborted":           objectstore.ErrUnavailable,
 	"IncompleteBody":             objectstore.ErrUnavailable,
@@ -54,13 +53,12 @@ var kinds = map[string]error{
 	objectstore.CodeArchived: objectstore.ErrDenied,
 	"XAdminUserNotFound":     objectstore.ErrDenied, // versitygw, with status 404
 
-	// S3 says these with status 400, others with 403.
+	// S3 returns these with status 400, other stores with 403.
 	objectstore.CodeExpiredToken: objectstore.ErrDenied,
 	objectstore.CodeClockSkew:    objectstore.ErrDenied,
 }
 
-// Kind returns the sentinel of objectstore for an answer. Status 0 and code "" are unknown. A 404 without a code that says of what
-// is not a definite answer: proxies and load balancers say it too.
+// Kind maps a response to an objectstore error kind. Status 0 and code "" mean unknown. A 404 without a known code is inconclusive, because proxies and load balancers return it too.
 func Kind(status int, code string) error {
 	if kind, ok := kinds[code]; ok {
 		return kind
@@ -95,13 +93,13 @@ func Code(code string) string {
 	return code
 }
 
-// Answer is what a client library tells of the answer to a request that failed. The zero value: there was none.
+// Answer describes the response to a failed request. The zero value means that there was none.
 type Answer struct {
 	Status                   int
 	Code, Message, RequestID string
 }
 
-// Fail makes an *objectstore.Error of what a client library fails with, of which read takes the answer. It leaves those that are one.
+// Fail converts a client library's error to an *objectstore.Error, using read to extract the response.
 func Fail(ctx context.Context, op, key string, err error, read func(error) Answer) error {
 	if err == nil {
 		return nil
@@ -120,8 +118,7 @@ func Fail(ctx context.Context, op, key string, err error, read func(error) Answe
 	return &objectstore.Error{Op: op, Key: key, Kind: Kind(a.Status, code), Status: a.Status, Code: code, RequestID: a.RequestID, Err: err}
 }
 
-// HeadFault is why a HEAD has failed. Its answers have no words: a 404 may mean the object or the bucket, or come from something in between that knows
-// neither, and a refusal may mean credentials or the clock. So it asks again with get, for the object's first byte, whatever code a library has invented.
+// HeadFault determines why a HEAD failed by repeating it as a one-byte GET. HEAD responses have no error body, so a 404 could mean the object, the bucket or a proxy, and a 403 the credentials or the clock. Codes that a library infers are ignored.
 func HeadFault(key string, err error, get func() (io.Closer, error)) error {
 	if e, ok := errors.AsType[*objectstore.Error](err); !ok || e.Status < 400 || e.Status >= 500 {
 		return err
@@ -137,12 +134,12 @@ func HeadFault(key string, err error, get func() (io.Closer, error)) error {
 	return err
 }
 
-// Said is what a store says beside its code, with what is to be done where its words do not tell. Nil: nothing.
+// Said returns the store's message as an error, with advice for archived objects, or nil if there is none.
 func Said(code, message string) error {
 	switch {
 	case code == objectstore.CodeArchived:
-		return fmt.Errorf("the object is archived: have the store restore it (S3: RestoreObject), then copy it over itself in a storage class that is read at once, "+
-			"and remove what archives it, a lifecycle rule or the storage class: %s", message)
+		return fmt.Errorf("the object is archived: restore it (S3: RestoreObject), copy it over itself with an instant-retrieval storage class, "+
+			"and remove the lifecycle rule or storage class that archived it: %s", message)
 	case message == "":
 		return nil
 	}
@@ -152,13 +149,12 @@ func Said(code, message string) error {
 // CheckClass refuses, with ErrInvalid, the storage classes of Amazon S3 whose objects have to be restored for hours before they can be read.
 func CheckClass(op, key, class string) error {
 	if class == "GLACIER" || class == "DEEP_ARCHIVE" {
-		return objectstore.Fail(op, key, objectstore.ErrInvalid, fmt.Errorf("storage class %s is an archive, of which nothing can be read at once: take GLACIER_IR, STANDARD_IA or none", class))
+		return objectstore.Fail(op, key, objectstore.ErrInvalid, fmt.Errorf("storage class %s is an archive and cannot be read directly: use GLACIER_IR, STANDARD_IA or none", class))
 	}
 	return nil
 }
 
-// ContentRange reads the header of that name ("bytes 0-9/100") of an answer to a request for r: the size of the object and how many
-// bytes are sent. ErrRange if the object does not have all of r, ErrInvalid if the store does not do ranges.
+// ContentRange parses a Content-Range header ("bytes 0-9/100") for request r, and returns the object's size and the body's length. Errors: ErrRange if r does not fit, ErrInvalid if the store does not support ranges.
 func ContentRange(key string, r objectstore.Range, said string) (size, n int64, err error) {
 	span, total, ok := strings.Cut(strings.TrimPrefix(said, "bytes "), "/")
 	first, last, dash := strings.Cut(span, "-")
@@ -166,31 +162,31 @@ func ContentRange(key string, r objectstore.Range, said string) (size, n int64, 
 	from, err2 := strconv.ParseInt(first, 10, 64)
 	to, err3 := strconv.ParseInt(last, 10, 64)
 	if !ok || !dash || errors.Join(err1, err2, err3) != nil {
-		return 0, 0, objectstore.Fail("get", key, objectstore.ErrInvalid, fmt.Errorf("asked for a range, the store answers with content range %q: it does not do ranges", said))
+		return 0, 0, objectstore.Fail("get", key, objectstore.ErrInvalid, fmt.Errorf("the store does not support range requests: it returned content range %q", said))
 	}
 	if n, err = r.Within(key, size); err != nil {
 		return 0, 0, err
 	}
 	if from != r.Offset || to-from+1 != n {
-		return 0, 0, objectstore.Fail("get", key, objectstore.ErrUnavailable, fmt.Errorf("asked for %d bytes from %d, the store sends %q", n, r.Offset, said))
+		return 0, 0, objectstore.Fail("get", key, objectstore.ErrUnavailable, fmt.Errorf("requested %d bytes at %d, but the store returned %q", n, r.Offset, said))
 	}
 	return size, n, nil
 }
 
-// maxAnswer is the largest answer that is no object: a page of a thousand longest keys has about 2 MiB.
+// maxAnswer limits responses other than objects. A page of 1,000 maximum-length keys is about 2 MiB.
 const maxAnswer = 16 << 20
 
-// Bound limits the body of an answer that a client takes into memory as a whole; one that is larger ends in an error.
+// Bound caps the body of a response that the client buffers.
 func Bound(resp *http.Response) {
 	resp.Body = http.MaxBytesReader(nil, resp.Body, maxAnswer)
 }
 
-// Stream is an HTTP body that tells by its cause of a context that ended.
+// Stream wraps an HTTP body to return the context's cause after cancellation.
 func Stream(ctx context.Context, body io.ReadCloser) io.ReadCloser {
 	return &stream{ReadCloser: body, ctx: ctx}
 }
 
-// stream lives as long as one call of Get does, body included, hence the field.
+// stream holds a context because it lives for one Get.
 type stream struct {
 	io.ReadCloser
 	ctx context.Context

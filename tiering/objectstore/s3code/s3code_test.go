@@ -48,7 +48,6 @@ func TestKind(t *testing.T) {
 	}
 }
 
-// TestAbsenceHasWords: whatever the status, without the one code nothing is "not found".
 func TestAbsenceHasWords(t *testing.T) {
 	for status := range 600 {
 		for _, code := range []string{"", "NotFound", "NoSuchThing", "404 Not Found", "nosuchkey"} {

@@ -19,14 +19,14 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/s3code"
 )
 
-// deletesAtOnce is how many single deletions run at a time where a store has no good one for many.
+// deletesAtOnce limits parallel single deletes when batch deletes are not used.
 const deletesAtOnce = 8
 
 func unsignedPayload(o *s3.Options) {
 	o.APIOptions = append(o.APIOptions, v4.SwapComputePayloadSHA256ForUnsignedPayloadMiddleware)
 }
 
-// proofs are the headers by which the store checks what it is sent.
+// proofs returns the CRC32C or MD5 header value for c.
 func (s *Store) proofs(ctx context.Context, c objectstore.Content) (crc, sum *string, err error) {
 	switch s.cfg.Checksums {
 	case CRC32C:
@@ -39,7 +39,7 @@ func (s *Store) proofs(ctx context.Context, c objectstore.Content) (crc, sum *st
 	return nil, nil, nil
 }
 
-// class is the storage class of a put. Other stores than Amazon's may mean something else by its names.
+// class returns a put's storage class. It is validated only for AWS, because other stores may use the names differently.
 func (s *Store) class(op, key string, opts objectstore.PutOptions) (types.StorageClass, error) {
 	class := cmp.Or(opts.StorageClass, s.cfg.StorageClass)
 	if s.cfg.Endpoint != "" {
@@ -88,7 +88,7 @@ func (s *Store) Put(ctx context.Context, key string, c objectstore.Content, opts
 	return s.confirm(ctx, "put", objectstore.WantContent(c), info)
 }
 
-// blame makes the error of a pass over the content.
+// blame converts an error from reading the content to an *objectstore.Error.
 func blame(ctx context.Context, op, key string, err error) error {
 	kind := objectstore.ErrInvalid
 	switch {
@@ -100,7 +100,7 @@ func blame(ctx context.Context, op, key string, err error) error {
 	return objectstore.Fail(op, key, kind, err)
 }
 
-// confirm looks whether the store has what it was sent.
+// confirm verifies that the store has what was sent.
 func (s *Store) confirm(ctx context.Context, op string, want objectstore.Want, info objectstore.Info) (objectstore.Info, error) {
 	if s.cfg.Checksums == MD5 { // a wrong one would have been refused
 		return info, nil
@@ -132,7 +132,7 @@ func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.Re
 		n = aws.ToInt64(out.ContentLength)
 		info.Size, info.Sum = n, sum(out.ChecksumCRC32C, out.ChecksumType)
 		if out.ContentLength == nil {
-			err = objectstore.Fail("get", key, objectstore.ErrUnavailable, errors.New("the answer does not say how long the object is"))
+			err = objectstore.Fail("get", key, objectstore.ErrUnavailable, errors.New("the response has no content length"))
 		}
 	} else {
 		info.Size, n, err = s3code.ContentRange(key, r, aws.ToString(out.ContentRange))
@@ -159,7 +159,7 @@ func (s *Store) Head(ctx context.Context, key string) (objectstore.Info, error) 
 		})
 	}
 	if out.ContentLength == nil {
-		return objectstore.Info{}, objectstore.Fail("head", key, objectstore.ErrUnavailable, errors.New("the answer does not say how long the object is"))
+		return objectstore.Info{}, objectstore.Fail("head", key, objectstore.ErrUnavailable, errors.New("the response has no content length"))
 	}
 	return objectstore.Info{Key: key, Size: *out.ContentLength, ETag: aws.ToString(out.ETag), Sum: sum(out.ChecksumCRC32C, out.ChecksumType),
 		Modified: aws.ToTime(out.LastModified)}, nil
@@ -191,8 +191,8 @@ func (s *Store) List(ctx context.Context, prefix, after string, limit int) (obje
 	}
 }
 
-// errNoWayOn: an empty page says that there is more, and has no token for it.
-var errNoWayOn = errors.New("the store says that there is more and does not go on")
+// errNoWayOn means that an empty truncated page has no new continuation token.
+var errNoWayOn = errors.New("the listing is truncated but does not advance")
 
 // Delete implements objectstore.Bucket.
 func (s *Store) Delete(ctx context.Context, keys []string) []error {
@@ -215,11 +215,11 @@ func (s *Store) Delete(ctx context.Context, keys []string) []error {
 			return nil
 		})
 	}
-	_ = g.Wait() // each answer is in errs
+	_ = g.Wait() // results are in errs
 	return errs
 }
 
-// deleteMany fills errs from one request. A key of which the answer says nothing is not known to be gone.
+// deleteMany fills errs from one batch delete. A key that the response omits has an unknown outcome.
 func (s *Store) deleteMany(ctx context.Context, keys []string, errs []error) {
 	ids := make([]types.ObjectIdentifier, len(keys))
 	for i := range keys {
@@ -247,7 +247,7 @@ func (s *Store) deleteMany(ctx context.Context, keys []string, errs []error) {
 		case err != nil:
 			errs[i] = s.fail(ctx, "delete", key, err)
 		case !ok:
-			errs[i] = objectstore.Fail("delete", key, objectstore.ErrUnavailable, errors.New("the answer does not name the key"))
+			errs[i] = objectstore.Fail("delete", key, objectstore.ErrUnavailable, errors.New("the response omits the key"))
 		default:
 			errs[i] = answer
 		}

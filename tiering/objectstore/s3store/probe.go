@@ -46,7 +46,7 @@ func code(err error) string {
 	return ""
 }
 
-// meets reports whether a rule is about any key that begins with prefix. Our objects have no tags, so a rule for tagged ones is not.
+// meets reports whether a rule can match keys with the prefix. Tag filters never match, because Malachi sets no tags.
 func meets(r types.LifecycleRule, prefix string) bool {
 	of := aws.ToString(r.Prefix) //nolint:staticcheck // old rules have it there
 	if f := r.Filter; f != nil {
@@ -61,7 +61,7 @@ func meets(r types.LifecycleRule, prefix string) bool {
 	return strings.HasPrefix(of, prefix) || strings.HasPrefix(prefix, of)
 }
 
-// note adds what a rule does, and reports whether it removes older versions.
+// note adds r's effects to rules, and reports whether it expires noncurrent versions.
 func note(rules *objectstore.Rules, r types.LifecycleRule) (cleans bool) {
 	name := aws.ToString(r.ID)
 	if name == "" {

@@ -1,10 +1,6 @@
-// Package s3store is the driver for Amazon S3 and what speaks like it, on aws-sdk-go-v2's service/s3. The SDK's own retries are off:
-// a call is one attempt (package retry repeats), except that Head asks a second time to tell a missing object from a missing
-// bucket, and puts look at what they stored if the answer did not confirm it.
+// Package s3store is the driver for Amazon S3 and compatible stores, built on aws-sdk-go-v2. SDK retries are disabled in favor of package retry. A call makes one request, except that Head sends a second to distinguish a missing object from a missing bucket, and puts verify an inconclusive response.
 //
-// Bodies go straight from the caller's io.ReaderAt to the connection, with the CRC32C that the caller knows in a signed header; the
-// payload itself is not hashed a second time for the signature. There are no goroutines of ours; the HTTP client keeps connections
-// until Close.
+// Bodies stream from the caller's io.ReaderAt, with their CRC32C in a signed header, so the payload is not hashed again for the signature. No goroutines outlive a call; the HTTP client keeps connections until Close.
 package s3store
 
 import (
@@ -29,10 +25,10 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/s3code"
 )
 
-// Checksums says by what the store confirms what it was sent.
+// Checksums selects how the store verifies uploads.
 type Checksums string
 
-// The ways.
+// Checksum modes.
 const (
 	// CRC32C in a header of each put and part, kept by the store. The default.
 	CRC32C Checksums = "crc32c"
@@ -42,7 +38,7 @@ const (
 	NoChecksums Checksums = "none"
 )
 
-// Config is the values of a bucket.
+// Config configures a Store.
 type Config struct {
 	Bucket string
 	// Region; "" is that of the environment, or us-east-1 if there is an Endpoint.
@@ -55,11 +51,11 @@ type Config struct {
 	Checksums Checksums
 	// SSE is "AES256", "aws:kms" or "aws:kms:dsse"; "" leaves it to the bucket. KMSKey is the key's id for the latter two, "" the default one.
 	SSE, KMSKey string
-	// StorageClass of objects whose put names none; "" is the store's default.
+	// StorageClass is the default for puts; "" uses the store's default.
 	StorageClass string
 }
 
-// Validate reports every fault at once, as ErrInvalid.
+// Validate reports all invalid settings as ErrInvalid.
 func (c Config) Validate() error {
 	var errs []error
 	if c.Bucket == "" || strings.ContainsAny(c.Bucket, "/ ?#") {
@@ -109,8 +105,7 @@ type Store struct {
 
 var _ objectstore.Bucket = (*Store)(nil)
 
-// Open makes a client. It reads the environment and files, and asks the store nothing: a wrong bucket or wrong credentials show in
-// the first call. ErrInvalid for values that can't be right.
+// Open creates a client from cfg, the environment and shared files. It sends no request, so a wrong bucket or wrong credentials fail on first use. A bad configuration is ErrInvalid.
 func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("open s3 bucket: %w", err)
@@ -144,7 +139,7 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 		if cfg.Endpoint != "" {
 			o.BaseEndpoint = aws.String(cfg.Endpoint)
 		}
-		// Checksums are set where they are wanted; more is refused by some stores.
+		// Checksums are set explicitly, because some stores reject the SDK's defaults.
 		o.RequestChecksumCalculation = aws.RequestChecksumCalculationWhenRequired
 		o.ResponseChecksumValidation = aws.ResponseChecksumValidationWhenRequired
 		o.DisableLogOutputChecksumValidationSkipped = true
@@ -164,7 +159,7 @@ func transport() (client *awshttp.BuildableClient, closeIdle func()) {
 		tr.MaxIdleConns, tr.MaxIdleConnsPerHost = 128, 128
 		tr.IdleConnTimeout = 60 * time.Second
 		tr.TLSHandshakeTimeout = 10 * time.Second
-		tr.DisableCompression = true // bytes are bytes
+		tr.DisableCompression = true // objects must not be transformed
 		tr.ReadBufferSize, tr.WriteBufferSize = 128<<10, 128<<10
 		mu.Lock()
 		made = append(made, tr)
@@ -179,7 +174,7 @@ func transport() (client *awshttp.BuildableClient, closeIdle func()) {
 	}
 }
 
-// asked tells the errors of whoever gives credentials from the answers of the store: they say nothing of it.
+// asked tags credential provider errors, so that they are not mistaken for store responses.
 type asked struct{ aws.CredentialsProvider }
 
 type noCredentials struct{ error }
@@ -194,7 +189,7 @@ func (a asked) Retrieve(ctx context.Context) (aws.Credentials, error) {
 	return c, err
 }
 
-// bounded bounds the answers that are taken into memory.
+// bounded limits the size of buffered responses.
 type bounded struct{ s3.HTTPClient }
 
 func (b bounded) Do(req *http.Request) (*http.Response, error) {
@@ -205,13 +200,13 @@ func (b bounded) Do(req *http.Request) (*http.Response, error) {
 	return resp, err
 }
 
-// Close drops idle connections. Calls that still run go on.
+// Close closes idle connections. Running calls continue.
 func (s *Store) Close() error {
 	s.closeIdle()
 	return nil
 }
 
-// fail makes an *objectstore.Error of what the SDK says.
+// fail converts an SDK error to an *objectstore.Error.
 func (s *Store) fail(ctx context.Context, op, key string, err error) error {
 	err = s3code.Fail(ctx, op, key, err, answer)
 	if e, ok := errors.AsType[*objectstore.Error](err); ok && e.Code == objectstore.CodeExpiredToken {
@@ -222,7 +217,7 @@ func (s *Store) fail(ctx context.Context, op, key string, err error) error {
 	return err
 }
 
-// answer is what the store has answered, if it was asked at all.
+// answer extracts the store's response from err, if there is one.
 func answer(err error) (a s3code.Answer) {
 	if _, ok := errors.AsType[noCredentials](err); ok {
 		return a
@@ -236,7 +231,7 @@ func answer(err error) (a s3code.Answer) {
 	return a
 }
 
-// sum reads what a store says of checksums.
+// sum parses the checksum headers of a response.
 func sum(crc *string, kind types.ChecksumType) objectstore.Checksum {
 	c := objectstore.ParseChecksum(aws.ToString(crc))
 	if kind == types.ChecksumTypeComposite && c.Kind == objectstore.Full {

@@ -27,7 +27,7 @@ func TestBounded(t *testing.T) {
 	objecttest.Bounded(t, open(t, g, s3store.Config{Bucket: g.Bucket(t)}))
 }
 
-// TestOldStores: where there is no CRC32C, damage on the way is found by MD5 or by reading back.
+// Detection uses MD5 or a read-back.
 func TestOldStores(t *testing.T) {
 	g := objecttest.StartGateway(t)
 	for _, sums := range []s3store.Checksums{s3store.MD5, s3store.NoChecksums} {
@@ -104,7 +104,6 @@ func TestHeaders(t *testing.T) {
 	}
 }
 
-// TestExpired: credentials that the store calls expired are asked for anew.
 func TestExpired(t *testing.T) {
 	g := objecttest.StartGateway(t)
 	p := objecttest.StartProxy(t, g.URL)
@@ -146,7 +145,7 @@ func TestConfig(t *testing.T) {
 	}
 }
 
-// TestArchiveClasses: nothing is put into a storage class of Amazon's that cannot be read at once. Nothing is sent: there are no credentials.
+// No request is sent, so no credentials are needed.
 func TestArchiveClasses(t *testing.T) {
 	t.Setenv("AWS_EC2_METADATA_DISABLED", "true")
 	none := aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) { return aws.Credentials{}, errors.New("none") })
@@ -166,7 +165,7 @@ func TestArchiveClasses(t *testing.T) {
 	}
 }
 
-// TestCredentialServiceFails: what a service answers that gives credentials is no answer of the store, and asked for again.
+// A credential provider's error is not treated as a store response, and is retryable.
 func TestCredentialServiceFails(t *testing.T) {
 	t.Setenv("AWS_EC2_METADATA_DISABLED", "true")
 	refused := &smithy.OperationError{ServiceID: "STS", OperationName: "AssumeRole", Err: &awshttp.ResponseError{ResponseError: &smithyhttp.ResponseError{
