@@ -65,8 +65,8 @@ var (
 	// ErrConflict means that the expected version or state did not match.
 	ErrConflict = sentinel("conflict")
 
-	// ErrFolderRefused means that this process cannot use the data directory: it has a newer format, belongs to another cluster, is in use, or is a clone. The exit code is 78.
-	ErrFolderRefused = sentinel("data directory refused")
+	// ErrDataDirRefused means that this process cannot use the data directory: it has a newer format, belongs to another cluster, is in use, or is a clone. The exit code is 78.
+	ErrDataDirRefused = sentinel("data directory refused")
 )
 
 // sentinels holds the messages of the errors above. It is written only during package initialization.
@@ -79,7 +79,7 @@ func sentinel(text string) error {
 
 // Text returns err's message for display, with each sentinel's message at most once. Errors that are wrapped by several layers or relayed between brokers can repeat it.
 func Text(err error) string {
-	s := withoutEchoes(err.Error())
+	s := dropRepeatedParts(err.Error())
 	for _, words := range sentinels {
 		for countWords(s, words) > 1 {
 			shorter, ok := cutPart(s, words)
@@ -92,8 +92,8 @@ func Text(err error) string {
 	return s
 }
 
-// withoutEchoes removes consecutive duplicates among the colon-separated parts of s.
-func withoutEchoes(s string) string {
+// dropRepeatedParts removes consecutive duplicates among the colon-separated parts of s.
+func dropRepeatedParts(s string) string {
 	parts := strings.Split(s, ": ")
 	return strings.Join(slices.Compact(parts), ": ")
 }
@@ -109,13 +109,13 @@ func countWords(s, words string) (n int) {
 		at = i + len(words)
 		before, _ := utf8.DecodeLastRuneInString(s[:i])
 		after, _ := utf8.DecodeRuneInString(s[at:])
-		if !joins(before) && !joins(after) {
+		if !isWordRune(before) && !isWordRune(after) {
 			n++
 		}
 	}
 }
 
-func joins(r rune) bool {
+func isWordRune(r rune) bool {
 	return r != utf8.RuneError && (unicode.IsLetter(r) || unicode.IsDigit(r) || strings.ContainsRune(`-_/"'`, r))
 }
 

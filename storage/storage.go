@@ -163,8 +163,8 @@ func (s Slice) Holds(p Position) bool { return p >= s.First() && p <= s.Last() }
 // Covers reports whether every position of t lies in s.
 func (s Slice) Covers(t Slice) bool { return s.First() <= t.First() && t.Last() <= s.Last() }
 
-// Meets reports whether s and t share a position.
-func (s Slice) Meets(t Slice) bool { return s.Covers(t) || t.Covers(s) }
+// Overlaps reports whether s and t share a position.
+func (s Slice) Overlaps(t Slice) bool { return s.Covers(t) || t.Covers(s) }
 
 // Halves are the two slices that a split makes. It panics at MaxDepth: the caller checks it.
 func (s Slice) Halves() (low, high Slice) {
@@ -174,8 +174,8 @@ func (s Slice) Halves() (low, high Slice) {
 	return Slice{s.Prefix << 1, s.Depth + 1}, Slice{s.Prefix<<1 | 1, s.Depth + 1}
 }
 
-// With returns the parent slice of s and t, if they are its two halves.
-func (s Slice) With(t Slice) (whole Slice, halves bool) {
+// MergeWith returns the parent slice of s and t, if they are its two halves.
+func (s Slice) MergeWith(t Slice) (whole Slice, halves bool) {
 	if s.Depth == 0 || s.Depth != t.Depth || s.Prefix^1 != t.Prefix {
 		return Slice{}, false
 	}

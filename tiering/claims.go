@@ -16,8 +16,8 @@ type Claim struct {
 	Objection bool
 }
 
-// Stands returns c with Objection cleared.
-func (c Claim) Stands() Claim {
+// Confirmed returns c with Objection cleared.
+func (c Claim) Confirmed() Claim {
 	c.Objection = false
 	return c
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestDamagedClaim(t *testing.T) {
+func TestClaimDetectsBitFlips(t *testing.T) {
 	c := Claim{Epoch: 12, Token: [16]byte{1, 2, 0xff}}
 	b := c.Encode()
 	if got, err := ParseClaim(b); err != nil || got != c {

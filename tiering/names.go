@@ -16,8 +16,8 @@ import (
 //
 // The base offset has 20 digits, so listings are in offset order.
 
-// Owner returns the key of the notice that marks a cluster's prefix.
-func Owner(c storage.ClusterID) string { return hex.EncodeToString(c[:]) + "/OWNER" }
+// OwnerKey returns the key of the notice that marks a cluster's prefix.
+func OwnerKey(c storage.ClusterID) string { return hex.EncodeToString(c[:]) + "/OWNER" }
 
 // Name holds the components of a segment's object key.
 type Name struct {
@@ -26,21 +26,21 @@ type Name struct {
 	Attempt uint32
 }
 
-// Segments returns the key prefix of a cluster's segments.
-func Segments(c storage.ClusterID) string { return hex.EncodeToString(c[:]) + "/v1/" }
+// SegmentPrefix returns the key prefix of a cluster's segments.
+func SegmentPrefix(c storage.ClusterID) string { return hex.EncodeToString(c[:]) + "/v1/" }
 
-// OfTopic returns the key prefix of a topic's segments.
-func OfTopic(c storage.ClusterID, t storage.TopicUID) string { return Segments(c) + t.String() + "/" }
+// TopicPrefix returns the key prefix of a topic's segments.
+func TopicPrefix(c storage.ClusterID, t storage.TopicUID) string { return SegmentPrefix(c) + t.String() + "/" }
 
 // Key returns the object key.
 func (n Name) Key(c storage.ClusterID) string {
-	return fmt.Sprintf("%s%s/%020d-%d-%d.seg", Segments(c), n.Segment.Range, uint64(n.Base), n.Segment.Seq, n.Attempt)
+	return fmt.Sprintf("%s%s/%020d-%d-%d.seg", SegmentPrefix(c), n.Segment.Range, uint64(n.Base), n.Segment.Seq, n.Attempt)
 }
 
 // ParseKey is the strict inverse of Key. Objects whose keys do not parse must not be deleted.
 func ParseKey(c storage.ClusterID, key string) (Name, error) {
 	bad := fmt.Errorf("object %.200q is not a segment of cluster %x: %w", key, c[:], storage.ErrInvalid)
-	rest, ok := strings.CutPrefix(key, Segments(c))
+	rest, ok := strings.CutPrefix(key, SegmentPrefix(c))
 	at := strings.LastIndexByte(rest, '/')
 	if !ok || at < 0 {
 		return Name{}, bad

@@ -12,7 +12,7 @@ import (
 )
 
 // Keys are also unique, and foreign keys do not parse.
-func TestNames(t *testing.T) {
+func TestKeysRoundTripAndSortByOffset(t *testing.T) {
 	inv.Covers(t, "INV-T3")
 	c := storage.ClusterID{7, 1}
 	rapid.Check(t, func(rt *rapid.T) {
@@ -35,19 +35,19 @@ func TestNames(t *testing.T) {
 		if _, err := ParseKey(storage.ClusterID{7, 2}, a.Key(c)); err == nil {
 			rt.Fatal("read as another cluster's")
 		}
-		if !strings.HasPrefix(a.Key(c), OfTopic(c, a.Segment.Range.Topic)) {
+		if !strings.HasPrefix(a.Key(c), TopicPrefix(c, a.Segment.Range.Topic)) {
 			rt.Fatalf("%s is not under its topic", a.Key(c))
 		}
 	})
 	good := Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1}}}, Base: 5, Attempt: 1}.Key(c)
-	for _, bad := range []string{"", Owner(c), good + "x", strings.Replace(good, ".seg", "", 1), strings.Replace(good, "-1.seg", "-0.seg", 1),
+	for _, bad := range []string{"", OwnerKey(c), good + "x", strings.Replace(good, ".seg", "", 1), strings.Replace(good, "-1.seg", "-0.seg", 1),
 		strings.Replace(good, "-1.seg", "-01.seg", 1), strings.Replace(good, "00005-", "5-", 1), strings.Replace(good, "/v1/", "/v1/../", 1)} {
 		if n, err := ParseKey(c, bad); err == nil {
 			t.Errorf("%q was read as %+v", bad, n)
 		}
 	}
-	keys := []string{good, Owner(c)}
-	if !slices.ContainsFunc(keys, func(k string) bool { return strings.HasPrefix(k, Segments(c)) }) {
+	keys := []string{good, OwnerKey(c)}
+	if !slices.ContainsFunc(keys, func(k string) bool { return strings.HasPrefix(k, SegmentPrefix(c)) }) {
 		t.Error("no segment lies under the cluster")
 	}
 }

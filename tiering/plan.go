@@ -53,19 +53,19 @@ type Segment struct {
 	Deleted bool
 }
 
-// RestoredStay exempts restored segments from size-based retention, so that the operator can inspect them. They use no local disk space.
-const RestoredStay = 24 * time.Hour
+// RestoreGrace exempts restored segments from size-based retention, so that the operator can inspect them. They use no local disk space.
+const RestoreGrace = 24 * time.Hour
 
-// since returns the restore time or seal time, so that old restored data does not expire immediately.
-func (s *Segment) since() storage.Time {
+// retentionStart returns the restore time or seal time, so that old restored data does not expire immediately.
+func (s *Segment) retentionStart() storage.Time {
 	if s.Restored > 0 {
 		return s.Restored
 	}
 	return s.SealTime
 }
 
-// holds reports whether the segment is sealed, non-empty and not deleted.
-func (s *Segment) holds() bool {
+// hasLiveData reports whether the segment is sealed, non-empty and not deleted.
+func (s *Segment) hasLiveData() bool {
 	return !s.Open && !s.Abandoned && !s.Deleted && s.End > storage.EndBefore(s.Base)
 }
 
@@ -115,8 +115,8 @@ type Plan struct {
 	Why map[storage.SegmentID]string
 }
 
-// place is a segment in its range.
-type place struct {
+// segmentRef is a segment in its range.
+type segmentRef struct {
 	r int // index of the range
 	s *Segment
 }
@@ -126,43 +126,43 @@ func Make(in Input) Plan {
 	p := planner{in: in, why: map[storage.SegmentID]string{}, last: make([]*Segment, len(in.Ranges))}
 	for i := range in.Ranges {
 		for k := range in.Ranges[i].Segments {
-			if s := &in.Ranges[i].Segments[k]; s.holds() {
-				p.live = append(p.live, place{i, s})
+			if s := &in.Ranges[i].Segments[k]; s.hasLiveData() {
+				p.live = append(p.live, segmentRef{i, s})
 				p.last[i] = s
 			}
 		}
 	}
-	slices.SortStableFunc(p.live, func(a, b place) int { return p.older(a, b) })
-	p.expire()
-	p.upload()
-	p.evict()
+	slices.SortStableFunc(p.live, func(a, b segmentRef) int { return p.compareAge(a, b) })
+	p.planExpiry()
+	p.planUploads()
+	p.planEvictions()
 	return Plan{p.out, p.why}
 }
 
 type planner struct {
-	in   Input
-	live []place    // sealed, oldest first
-	last []*Segment // the newest sealed one of each range
-	gone map[storage.SegmentID]bool
-	out  []Action
-	why  map[storage.SegmentID]string
+	in      Input
+	live    []segmentRef // sealed, oldest first
+	last    []*Segment   // the newest sealed one of each range
+	expired map[storage.SegmentID]bool
+	out     []Action
+	why     map[storage.SegmentID]string
 }
 
-func (p *planner) id(l place) storage.SegmentID {
+func (p *planner) segmentID(l segmentRef) storage.SegmentID {
 	return storage.SegmentID{Range: p.in.Ranges[l.r].ID, Seq: l.s.Seq}
 }
 
-func (p *planner) say(id storage.SegmentID, why string) {
+func (p *planner) setReason(id storage.SegmentID, why string) {
 	if !p.in.Terse {
 		p.why[id] = why
 	}
 }
 
-// older is a total order by retention start, seal time, range and seq.
-func (p *planner) older(a, b place) int {
+// compareAge is a total order by retention start, seal time, range and seq.
+func (p *planner) compareAge(a, b segmentRef) int {
 	switch {
-	case a.s.since() != b.s.since():
-		return cmp(a.s.since() < b.s.since())
+	case a.s.retentionStart() != b.s.retentionStart():
+		return cmp(a.s.retentionStart() < b.s.retentionStart())
 	case a.s.SealTime != b.s.SealTime:
 		return cmp(a.s.SealTime < b.s.SealTime)
 	case a.r != b.r:
@@ -178,19 +178,19 @@ func cmp(less bool) int {
 	return 1
 }
 
-// past reports whether t is at least d in the past.
-func (p *planner) past(t storage.Time, d time.Duration) bool {
+// hasElapsed reports whether t is at least d in the past.
+func (p *planner) hasElapsed(t storage.Time, d time.Duration) bool {
 	return t <= p.in.Now && p.in.Now-t >= storage.Time(d)
 }
 
-// stays reports whether a segment is exempt from size-based retention.
-func (p *planner) stays(s *Segment) bool {
-	return s.Restored > 0 && !p.past(s.Restored, RestoredStay)
+// inRestoreGrace reports whether a segment is exempt from size-based retention.
+func (p *planner) inRestoreGrace(s *Segment) bool {
+	return s.Restored > 0 && !p.hasElapsed(s.Restored, RestoreGrace)
 }
 
-// expire advances range start offsets over a prefix of whole sealed segments, never over an open one (INV-T5).
-func (p *planner) expire() {
-	p.gone = map[storage.SegmentID]bool{}
+// planExpiry advances range start offsets over a prefix of whole sealed segments, never over an open one (INV-T5).
+func (p *planner) planExpiry() {
+	p.expired = map[storage.SegmentID]bool{}
 	pol := p.in.Policy
 	if !pol.Resolved || !p.in.ClockTrusted {
 		return
@@ -200,7 +200,7 @@ func (p *planner) expire() {
 	}
 	total := uint64(0)
 	for _, l := range p.live {
-		if !p.stays(l.s) {
+		if !p.inRestoreGrace(l.s) {
 			total += l.s.Bytes
 		}
 	}
@@ -208,7 +208,7 @@ func (p *planner) expire() {
 	start := make([]storage.Offset, len(p.in.Ranges))
 	for i := range front {
 		start[i] = p.in.Ranges[i].Start
-		p.skip(i, front)
+		p.skipEmpty(i, front)
 	}
 	for {
 		r, ok := p.oldestFront(front)
@@ -216,8 +216,8 @@ func (p *planner) expire() {
 			break
 		}
 		s := &p.in.Ranges[r].Segments[front[r]]
-		tooOld := pol.RetentionAge.On && p.past(s.since(), pol.RetentionAge.Value)
-		if !tooOld && p.stays(s) {
+		tooOld := pol.RetentionAge.On && p.hasElapsed(s.retentionStart(), pol.RetentionAge.Value)
+		if !tooOld && p.inRestoreGrace(s) {
 			front[r] = len(p.in.Ranges[r].Segments) // and with it all that follows in its range
 			continue
 		}
@@ -225,13 +225,13 @@ func (p *planner) expire() {
 		if !tooOld && !tooMuch {
 			break // the rest is newer and within the size limit
 		}
-		p.gone[p.id(place{r, s})] = true
-		if !p.stays(s) {
+		p.expired[p.segmentID(segmentRef{r, s})] = true
+		if !p.inRestoreGrace(s) {
 			total -= s.Bytes
 		}
 		start[r] = s.End.Next()
 		front[r]++
-		p.skip(r, front)
+		p.skipEmpty(r, front)
 	}
 	for i, at := range start {
 		if at > p.in.Ranges[i].Start {
@@ -240,10 +240,10 @@ func (p *planner) expire() {
 	}
 }
 
-// skip advances front[r] past empty and deleted segments.
-func (p *planner) skip(r int, front []int) {
+// skipEmpty advances front[r] past empty and deleted segments.
+func (p *planner) skipEmpty(r int, front []int) {
 	segs := p.in.Ranges[r].Segments
-	for front[r] < len(segs) && !segs[front[r]].Open && !segs[front[r]].holds() {
+	for front[r] < len(segs) && !segs[front[r]].Open && !segs[front[r]].hasLiveData() {
 		front[r]++
 	}
 }
@@ -255,49 +255,49 @@ func (p *planner) oldestFront(front []int) (best int, ok bool) {
 		if at >= len(segs) || segs[at].Open {
 			continue
 		}
-		if !ok || p.older(place{i, &segs[at]}, place{best, &p.in.Ranges[best].Segments[front[best]]}) < 0 {
+		if !ok || p.compareAge(segmentRef{i, &segs[at]}, segmentRef{best, &p.in.Ranges[best].Segments[front[best]]}) < 0 {
 			best, ok = i, true
 		}
 	}
 	return best, ok
 }
 
-// upload adds an upload for each unexpired sealed segment without an object.
-func (p *planner) upload() {
+// planUploads adds an upload for each unexpired sealed segment without an object.
+func (p *planner) planUploads() {
 	for _, l := range p.live {
-		id := p.id(l)
+		id := p.segmentID(l)
 		switch {
-		case p.gone[id]:
+		case p.expired[id]:
 		case l.s.Tiered:
 		case !p.in.Policy.Resolved:
-			p.say(id, "its policy is unresolved: tiering is suspended")
+			p.setReason(id, "its policy is unresolved: tiering is suspended")
 		case !p.in.Policy.Tiering:
-			p.say(id, "tiering is off")
-		case l.s.SealTime <= p.in.Now && !p.past(l.s.SealTime, p.in.Policy.Delay): // a future seal time comes from a wrong clock, so do not wait for it
-			p.say(id, "not uploaded before the policy's delay")
+			p.setReason(id, "tiering is off")
+		case l.s.SealTime <= p.in.Now && !p.hasElapsed(l.s.SealTime, p.in.Policy.Delay): // a future seal time comes from a wrong clock, so do not wait for it
+			p.setReason(id, "not uploaded before the policy's delay")
 		default:
-			p.say(id, "not uploaded yet")
+			p.setReason(id, "not uploaded yet")
 			p.out = append(p.out, Action{Kind: Upload, Segment: id})
 		}
 	}
 }
 
-// evict evicts uploaded segments that exceed local retention or whose space is needed.
-func (p *planner) evict() {
+// planEvictions evicts uploaded segments that exceed local retention or whose space is needed.
+func (p *planner) planEvictions() {
 	local, room := uint64(0), p.in.Room
 	for _, l := range p.live {
-		if !p.gone[p.id(l)] && l.s.Local > 0 {
+		if !p.expired[p.segmentID(l)] && l.s.Local > 0 {
 			local += l.s.Bytes
 		}
 	}
 	for _, l := range p.live {
-		id := p.id(l)
-		if p.gone[id] || l.s.Local == 0 || !l.s.Tiered {
+		id := p.segmentID(l)
+		if p.expired[id] || l.s.Local == 0 || !l.s.Tiered {
 			continue
 		}
-		why := p.keeps(l, local, room)
+		why := p.reasonToKeepLocal(l, local, room)
 		if why != "" {
-			p.say(id, why)
+			p.setReason(id, why)
 			continue
 		}
 		local -= l.s.Bytes
@@ -306,13 +306,13 @@ func (p *planner) evict() {
 	}
 }
 
-// keeps returns why an uploaded segment keeps its local replicas, or "" if it can be evicted.
-func (p *planner) keeps(l place, local, room uint64) string {
+// reasonToKeepLocal returns why an uploaded segment keeps its local replicas, or "" if it can be evicted.
+func (p *planner) reasonToKeepLocal(l segmentRef, local, room uint64) string {
 	pol := p.in.Policy
 	switch {
 	case l.s.Pinned:
 		return "in use by a read or an upload"
-	case p.last[l.r] == l.s && !p.past(l.s.SealTime, pol.ProducerExpiry):
+	case p.last[l.r] == l.s && !p.hasElapsed(l.s.SealTime, pol.ProducerExpiry):
 		return "the newest of its range: needed for producer deduplication"
 	case room > 0:
 		return ""
@@ -320,7 +320,7 @@ func (p *planner) keeps(l place, local, room uint64) string {
 		return "its policy is unresolved: tiering is suspended"
 	case !p.in.ClockTrusted:
 		return "clock_skew: nothing is expired"
-	case pol.LocalAge.On && p.past(l.s.SealTime, pol.LocalAge.Value), pol.LocalBytes.On && local > pol.LocalBytes.Value:
+	case pol.LocalAge.On && p.hasElapsed(l.s.SealTime, pol.LocalAge.Value), pol.LocalBytes.On && local > pol.LocalBytes.Value:
 		return ""
 	}
 	return "within local retention"

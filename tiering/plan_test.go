@@ -45,7 +45,7 @@ func check(t *testing.T, what string, in Input, want ...Action) {
 	}
 }
 
-func TestUpload(t *testing.T) {
+func TestPlanUploads(t *testing.T) {
 	p := Policy{Tiering: true, Delay: 90 * time.Minute}
 	up := func(seq uint32) Action { return Action{Kind: Upload, Segment: segment(0, seq)} }
 	check(t, "two are old enough", one(p, 4*hour, sealed(4, nil)), up(0), up(1))
@@ -57,7 +57,7 @@ func TestUpload(t *testing.T) {
 	}
 }
 
-func TestRetention(t *testing.T) {
+func TestPlanExpiry(t *testing.T) {
 	inv.Covers(t, "INV-T5", "INV-O1")
 	to := func(r uint32, at storage.Offset) Action { return Action{Kind: Advance, Range: rangeID(r), Start: at} }
 	check(t, "off keeps all", one(Policy{}, 1000*hour, sealed(4, nil)))
@@ -85,7 +85,7 @@ func TestRetention(t *testing.T) {
 }
 
 // Restored data is also exempt from the size limit for a day, while new data is not.
-func TestRestoredStay(t *testing.T) {
+func TestRestoredSegmentsGetFullRetention(t *testing.T) {
 	inv.Covers(t, "INV-T5")
 	to := func(r uint32, at storage.Offset) Action { return Action{Kind: Advance, Range: rangeID(r), Start: at} }
 	back := func(_ int, s *Segment) { s.Restored = 100 * hour }
@@ -101,7 +101,7 @@ func TestRestoredStay(t *testing.T) {
 	check(t, "a day later all count", in, to(0, 40), to(1, 10))
 }
 
-func TestEviction(t *testing.T) {
+func TestPlanEvictions(t *testing.T) {
 	inv.Covers(t, "INV-T2", "INV-O1")
 	out := func(seq uint32) Action { return Action{Kind: Evict, Segment: segment(0, seq)} }
 	age := Policy{LocalAge: Max(2 * time.Hour), ProducerExpiry: time.Hour}
@@ -189,7 +189,7 @@ func planIsSafe(rt *rapid.T, kinds map[Kind]int) {
 	total, left := uint64(0), uint64(0)
 	for _, r := range in.Ranges {
 		for _, s := range r.Segments {
-			if s.holds() {
+			if s.hasLiveData() {
 				total += s.Bytes
 			}
 		}
@@ -238,9 +238,9 @@ func advance(t *rapid.T, in *Input, a Action) (bytes uint64) {
 			break
 		}
 		reached = s.End.Next() == a.Start
-		if s.holds() {
+		if s.hasLiveData() {
 			pol := in.Policy
-			young := in.Now-s.since() < storage.Time(pol.RetentionAge.Value) || s.since() > in.Now
+			young := in.Now-s.retentionStart() < storage.Time(pol.RetentionAge.Value) || s.retentionStart() > in.Now
 			if (!pol.RetentionAge.On || young) && !pol.RetentionBytes.On {
 				t.Fatalf("a segment inside the limits was deleted: %+v", *s)
 			}

@@ -91,7 +91,7 @@ func (c *cluster) recorded(url, group string) bool {
 		if err != nil {
 			return err
 		}
-		said = slices.ContainsFunc(g.Groups, func(p manifest.GroupPlace) bool {
+		said = slices.ContainsFunc(g.Groups, func(p manifest.GroupPosition) bool {
 			return p.Name == group && int64(p.Committed) == now.GetCommitTime().AsTime().UnixNano() && len(p.Frontier.Positions) == len(now.GetPositions())
 		})
 		return nil

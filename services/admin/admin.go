@@ -277,7 +277,7 @@ func (s *Service) ListSegments(ctx context.Context, req *v1.ListSegmentsRequest)
 	if err != nil {
 		return nil, err
 	}
-	out, places := &v1.ListSegmentsResponse{NextPageToken: next}, s.deps.Tier.Places(t)
+	out, places := &v1.ListSegmentsResponse{NextPageToken: next}, s.deps.Tier.Locations(t)
 	committed := s.deps.Local.Committed(ctx, slices.DeleteFunc(slices.Clone(segments), func(seg *metadata.Segment) bool { return seg.State != metadata.SegmentOpen }))
 	for _, seg := range segments {
 		g := s.segmentOf(t, seg, committed)

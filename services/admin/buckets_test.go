@@ -58,7 +58,7 @@ func (p *plans) Source(_ context.Context, url string, _ storage.ClusterID) (stor
 	return storage.ClusterID{1}, nil
 }
 
-func (p *plans) Plans(ctx context.Context, _ string, _ storage.ClusterID, want restore.Wanted) ([]restore.Restorable, error) {
+func (p *plans) Plans(ctx context.Context, _ string, _ storage.ClusterID, want restore.Options) ([]restore.Restorable, error) {
 	for range 2 {
 		if err := p.openOther(ctx, want); err != nil {
 			return nil, err
@@ -68,13 +68,13 @@ func (p *plans) Plans(ctx context.Context, _ string, _ storage.ClusterID, want r
 	return nil, want.Allow("dir:/etc")
 }
 
-func (p *plans) Topic(ctx context.Context, _ string, _ storage.ClusterID, _ storage.TopicUID, want restore.Wanted) (restore.Restorable, error) {
+func (p *plans) Topic(ctx context.Context, _ string, _ storage.ClusterID, _ storage.TopicUID, want restore.Options) (restore.Restorable, error) {
 	return restore.Restorable{}, errors.Join(p.openOther(ctx, want), want.Allow("dir:/etc"))
 }
 
 // openOther opens a bucket that a manifest names.
-func (p *plans) openOther(ctx context.Context, want restore.Wanted) error {
-	if err := want.Reads(ctx, "dir:/srv/other"); err != nil {
+func (p *plans) openOther(ctx context.Context, want restore.Options) error {
+	if err := want.OnOpen(ctx, "dir:/srv/other"); err != nil {
 		return err
 	}
 	p.mu.Lock()

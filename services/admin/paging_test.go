@@ -48,8 +48,8 @@ func TestPagesGoOnWhereEntriesAreGone(t *testing.T) {
 // listed is a bucket with topics of the uids 1 to 5.
 type listed struct{ plans }
 
-func (*listed) Plans(_ context.Context, _ string, _ storage.ClusterID, want restore.Wanted) (out []restore.Restorable, err error) {
-	for i := want.After[0] + 1; i <= 5 && (want.Most == 0 || len(out) < want.Most); i++ {
+func (*listed) Plans(_ context.Context, _ string, _ storage.ClusterID, want restore.Options) (out []restore.Restorable, err error) {
+	for i := want.After[0] + 1; i <= 5 && (want.Limit == 0 || len(out) < want.Limit); i++ {
 		out = append(out, restore.Restorable{UID: storage.TopicUID{i}})
 	}
 	return out, nil

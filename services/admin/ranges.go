@@ -46,7 +46,7 @@ func (s *Service) replaceRanges(ctx context.Context, name string, named ...strin
 	}
 	slices.SortFunc(old, func(a, b *metadata.Range) int { return int(int64(a.Slice.First()>>32) - int64(b.Slice.First()>>32)) })
 	if len(old) == 2 {
-		if _, halves := old[0].Slice.With(old[1].Slice); !halves {
+		if _, halves := old[0].Slice.MergeWith(old[1].Slice); !halves {
 			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "ranges %d and %d are not the two halves of one: their slices are %s and %s", old[0].ID.Seq, old[1].ID.Seq, old[0].Slice, old[1].Slice)
 		}
 	}
@@ -125,7 +125,7 @@ func (s *Service) resizeTopic(ctx context.Context, t *metadata.Topic, n int) (*v
 func planResizeStep(owners []*metadata.Range, depth uint8) (steps [][]storage.RangeID) {
 	for i, r := range owners {
 		if i > 0 && r.Slice.Depth > depth {
-			if _, halves := owners[i-1].Slice.With(r.Slice); halves {
+			if _, halves := owners[i-1].Slice.MergeWith(r.Slice); halves {
 				steps = append(steps, []storage.RangeID{owners[i-1].ID, r.ID})
 			}
 		}

@@ -44,7 +44,7 @@ func TestTowardRangesOfOneDepth(t *testing.T) {
 					split(i)
 					continue
 				}
-				whole, halves := owners[i].Slice.With(owners[i+1].Slice)
+				whole, halves := owners[i].Slice.MergeWith(owners[i+1].Slice)
 				if !halves || owners[i+1].ID != ids[1] {
 					t.Fatalf("seed %d: %v are no halves", seed, ids)
 				}

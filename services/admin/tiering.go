@@ -24,8 +24,8 @@ import (
 type Tier interface {
 	Status() tier.Status
 	Paused() bool
-	Places(*metadata.Topic) map[storage.SegmentID]tier.Place
-	FlushTo(ctx context.Context, topic, cursor string, told func(tier.Left)) error
+	Locations(*metadata.Topic) map[storage.SegmentID]tier.Location
+	FlushTo(ctx context.Context, topic, cursor string, told func(tier.FlushProgress)) error
 	MoveBucket(context.Context, tier.Move) (tier.Moved, error)
 	Reclaim(ctx context.Context, url string) error
 }
@@ -35,10 +35,10 @@ type Restore interface {
 	Source(ctx context.Context, url string, named storage.ClusterID) (storage.ClusterID, error)
 	// CloseSource is called when no restore reads the bucket of a URL any more.
 	CloseSource(ctx context.Context, url string) error
-	Plans(ctx context.Context, url string, cluster storage.ClusterID, want restore.Wanted) ([]restore.Restorable, error)
+	Plans(ctx context.Context, url string, cluster storage.ClusterID, want restore.Options) ([]restore.Restorable, error)
 	PoliciesIn(ctx context.Context, url string, cluster storage.ClusterID) ([]manifest.Policy, error)
 	Policies(ctx context.Context, url string, cluster storage.ClusterID) (restore.RestoredPolicies, error)
-	Topic(ctx context.Context, url string, cluster storage.ClusterID, uid storage.TopicUID, want restore.Wanted) (restore.Restorable, error)
+	Topic(ctx context.Context, url string, cluster storage.ClusterID, uid storage.TopicUID, want restore.Options) (restore.Restorable, error)
 	Adopt(ctx context.Context, topic string, told func(restore.Adopted)) error
 }
 
@@ -171,7 +171,7 @@ func (s *Service) withRestoreSource(ctx context.Context, from, cluster string, r
 // PlanRestore tells what a bucket can bring back.
 func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (*v1.PlanRestoreResponse, error) {
 	out := &v1.PlanRestoreResponse{}
-	want := restore.Wanted{Topic: req.GetTopic(), WithoutPolicies: req.GetWithoutPolicies(), WithoutUnreachable: req.GetWithoutUnreachable(), Allow: s.deps.Buckets.Allow}
+	want := restore.Options{Topic: req.GetTopic(), WithoutPolicies: req.GetWithoutPolicies(), WithoutUnreachable: req.GetWithoutUnreachable(), Allow: s.deps.Buckets.Allow}
 	size := 0
 	if req.GetPage() != nil { // each topic costs reads of the bucket, so those of other pages are not planned
 		var after string
@@ -179,14 +179,14 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 		if size, after, err = rpc.Page(req.GetPage(), "u:"); err != nil {
 			return nil, err
 		}
-		if want.Most = size + 1; after != "" {
+		if want.Limit = size + 1; after != "" {
 			if want.After, err = storage.ParseTopicUID(after); err != nil {
 				return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "page_token: %v", err)
 			}
 		}
 	}
 	return out, s.withRestoreSource(ctx, req.GetFrom(), req.GetCluster(), func(from source) error {
-		want.Reads = from.reads.acquireSource
+		want.OnOpen = from.reads.acquireSource
 		plans, err := s.deps.Restore.Plans(ctx, from.url, from.cluster, want)
 		if err != nil {
 			return err
@@ -270,7 +270,7 @@ func (s *Service) RestoreTopic(ctx context.Context, req *v1.RestoreTopicRequest)
 	}
 	out := &v1.RestoreTopicResponse{}
 	return out, s.withRestoreSource(ctx, req.GetFrom(), req.GetCluster(), func(from source) error {
-		want := restore.Wanted{As: req.GetAs(), WithoutUnreachable: req.GetWithoutUnreachable(), Allow: s.deps.Buckets.Allow, Reads: from.reads.acquireSource}
+		want := restore.Options{As: req.GetAs(), WithoutUnreachable: req.GetWithoutUnreachable(), Allow: s.deps.Buckets.Allow, OnOpen: from.reads.acquireSource}
 		r, err := s.deps.Restore.Topic(ctx, from.url, from.cluster, uid, want)
 		if err != nil {
 			return flattenAllowError(fmt.Errorf("restore topic %s from %s: %w", uid, req.GetFrom(), err))

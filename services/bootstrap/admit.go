@@ -64,7 +64,7 @@ func (a admitter) rejectClone(ctx context.Context, n discovery.Applicant) error 
 	}
 	res, err := intrav1connect.NewClusterServiceClient(a.peers.At(at)).Hello(ctx, &intrav1.HelloRequest{Broker: uint64(a.self)})
 	if err == nil && storage.BrokerID(res.GetBroker()) == n.Broker {
-		return fmt.Errorf("clone_or_rollback: broker %s runs at %s: the folder at %s is a copy: %w", n.Broker, at, n.RPC, storage.ErrFolderRefused)
+		return fmt.Errorf("clone_or_rollback: broker %s runs at %s: the folder at %s is a copy: %w", n.Broker, at, n.RPC, storage.ErrDataDirRefused)
 	}
 	return nil
 }

@@ -13,7 +13,7 @@ import (
 func ParseClusterID(text string) (id storage.ClusterID, err error) {
 	raw, err := hex.DecodeString(text)
 	if err != nil || len(raw) != len(id) {
-		return id, fmt.Errorf("cluster id %.40q: %w", text, storage.ErrFolderRefused)
+		return id, fmt.Errorf("cluster id %.40q: %w", text, storage.ErrDataDirRefused)
 	}
 	copy(id[:], raw)
 	return id, nil

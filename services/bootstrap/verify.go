@@ -70,7 +70,7 @@ func (n *Node) verifyWithAll(ctx context.Context, patience time.Duration) (j ver
 // verifyWithPeer asks whoever listens at an address.
 func (n *Node) verifyWithPeer(ctx context.Context, at string, c *connect.Client, givenUp []string, proof uint64) verification {
 	refused := func(format string, args ...any) verification {
-		return verification{err: fmt.Errorf("%w: %s", storage.ErrFolderRefused, fmt.Sprintf(format, args...))}
+		return verification{err: fmt.Errorf("%w: %s", storage.ErrDataDirRefused, fmt.Sprintf(format, args...))}
 	}
 	h := n.identifyPeer(ctx, c)
 	who := storage.BrokerID(h.GetBroker())
@@ -99,9 +99,9 @@ func (n *Node) registerStart(ctx context.Context, c *connect.Client, proof uint6
 	case err != nil:
 		return verification{timedOut: ctx.Err() != nil}
 	case res.GetRefused() != "":
-		return verification{err: fmt.Errorf("%w: %.300s", storage.ErrFolderRefused, res.GetRefused())}
+		return verification{err: fmt.Errorf("%w: %.300s", storage.ErrDataDirRefused, res.GetRefused())}
 	case !res.GetRegistered() && (uint64(n.cfg.Boot) <= res.GetRegisteredBoot() || proof < res.GetRegisteredGroup()): // an older build, which registers nobody
-		return verification{legacyErr: fmt.Errorf("%w: clone_or_rollback: this disk has boot %d and journal group %d, registered are %d and %d", storage.ErrFolderRefused,
+		return verification{legacyErr: fmt.Errorf("%w: clone_or_rollback: this disk has boot %d and journal group %d, registered are %d and %d", storage.ErrDataDirRefused,
 			n.cfg.Boot, proof, res.GetRegisteredBoot(), res.GetRegisteredGroup())}
 	}
 	return verification{accepted: true, registered: res.GetRegistered(), generation: res.GetGeneration()}

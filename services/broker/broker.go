@@ -169,10 +169,10 @@ func (b *Broker) explainDiskFull(err error) error {
 // openDataDir locks the data directory, recovers the store and raises the boot.
 func (b *Broker) openDataDir() (err error) {
 	if err := os.MkdirAll(b.cfg.Data, 0o750); err != nil { // not a folder, or not ours to write
-		return fmt.Errorf("%w: %w", storage.ErrFolderRefused, err)
+		return fmt.Errorf("%w: %w", storage.ErrDataDirRefused, err)
 	}
 	if b.fs, err = vfs.NewOS(b.cfg.Data); err != nil {
-		return fmt.Errorf("%w: %w", storage.ErrFolderRefused, err)
+		return fmt.Errorf("%w: %w", storage.ErrDataDirRefused, err)
 	}
 	if b.dir, err = datadir.Open(b.fs, rand.Reader); err != nil {
 		return err
@@ -253,11 +253,11 @@ func (b *Broker) wireServices(context.Context) error {
 	b.coord = coordinator.New(coordinator.Config{Self: b.self, Boot: b.boot, EagerHeads: b.cfg.EagerHeads, SplitAfter: b.cfg.SplitAfter}, coordinator.Deps{
 		ControlPlane: b.cp, Brokers: b.listPlacementBrokers, Peers: b.net.peers, Local: b.replicas, Store: b.store, Logger: b.log,
 		Replicas:           func(id storage.BrokerID) coordinator.Replicas { return b.replicaClientOf(id) },
-		BeforeTopicRemoval: b.tier.Manifests.Farewell,
+		BeforeTopicRemoval: b.tier.Manifests.WriteTombstone,
 	})
 	b.repair = repair.New(repair.Config{Self: b.self, Boot: b.boot}, repair.Deps{
 		ControlPlane: b.cp, Coordinator: b.coord, Brokers: b.listPlacementBrokers, Absent: b.offlineFor, Peers: b.net.peers,
-		Copies: b.copies, Local: b.replicas, Store: b.store, Logger: b.log, CheckObject: b.tier.Audit.Spares,
+		Copies: b.copies, Local: b.replicas, Store: b.store, Logger: b.log, CheckObject: b.tier.Audit.CheckEvictable,
 		Replicas: func(id storage.BrokerID) repair.Replicas { return b.replicaClientOf(id) },
 	})
 	b.router = router.New(router.Config{Self: b.self, Boot: b.boot}, router.Deps{
@@ -277,7 +277,7 @@ func (b *Broker) wireServices(context.Context) error {
 		Fetch:   pages,
 		Group:   b.groups,
 		Admin: admin.New(admin.Deps{
-			ControlPlane: b.cp, Cluster: b.cp, Peers: view, Local: view, Tier: b.tier, Restore: b.tier.Restore, Sweep: b.tier.Sweep.Buckets, Plan: b.previewTiering, Version: b.cfg.Version,
+			ControlPlane: b.cp, Cluster: b.cp, Peers: view, Local: view, Tier: b.tier, Restore: b.tier.Restore, Sweep: b.tier.Sweep.SweepBuckets, Plan: b.previewTiering, Version: b.cfg.Version,
 			Buckets: b.cfg.allowedBuckets(),
 		}),
 	}

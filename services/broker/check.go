@@ -34,7 +34,7 @@ func (c Config) Check(ctx context.Context) error {
 // checkDataDir looks at the data folder. member: it belongs to a cluster already.
 func (c Config) checkDataDir() (member bool, err error) {
 	refused := func(err error) error {
-		return fmt.Errorf("data folder %s: %w: %w", c.Data, storage.ErrFolderRefused, err)
+		return fmt.Errorf("data folder %s: %w: %w", c.Data, storage.ErrDataDirRefused, err)
 	}
 	at, err := filepath.Abs(c.Data)
 	if err != nil {
@@ -54,7 +54,7 @@ func (c Config) checkDataDir() (member bool, err error) {
 	defer func() { err = errors.Join(err, fs.Close()) }()
 	var m datadir.Marker
 	if there == at {
-		if m, err = datadir.Look(fs); err != nil {
+		if m, err = datadir.ReadMarker(fs); err != nil {
 			return false, fmt.Errorf("data folder %s: %w", c.Data, err)
 		}
 	}
@@ -75,7 +75,7 @@ func (c Config) checkRaftDir(member bool) error {
 		err = fmt.Errorf("it holds the metadata of %.80q, and the data folder %s is a new one: correct the paths, or empty both", of, c.Data)
 	}
 	if err != nil {
-		return fmt.Errorf("raft_dir %s: %w: %w", c.raftDir(), storage.ErrFolderRefused, err)
+		return fmt.Errorf("raft_dir %s: %w: %w", c.raftDir(), storage.ErrDataDirRefused, err)
 	}
 	return nil
 }

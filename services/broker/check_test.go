@@ -51,9 +51,9 @@ func TestCheckIsAsStrictAsAStart(t *testing.T) {
 		"good":           {func(*Config) {}, nil, ""},
 		"founders":       {func(c *Config) { c.BootstrapExpect, c.Founders = 2, []string{"localhost:4042", "b:4042"} }, storage.ErrInvalid, "own address 127.0.0.1:4042: add it, or set advertise"},
 		"founders, good": {func(c *Config) { c.BootstrapExpect, c.Founders, c.Advertise = 2, []string{"a:4042", "b:4042"}, "A" }, nil, ""},
-		"a file":         {func(c *Config) { c.Data = file }, storage.ErrFolderRefused, "data folder"},
-		"below a file":   {func(c *Config) { c.Data = filepath.Join(file, "below") }, storage.ErrFolderRefused, "data folder"},
-		"others' files":  {func(c *Config) { c.Data = filepath.Dir(file) }, storage.ErrFolderRefused, `it holds "file"`},
+		"a file":         {func(c *Config) { c.Data = file }, storage.ErrDataDirRefused, "data folder"},
+		"below a file":   {func(c *Config) { c.Data = filepath.Join(file, "below") }, storage.ErrDataDirRefused, "data folder"},
+		"others' files":  {func(c *Config) { c.Data = filepath.Dir(file) }, storage.ErrDataDirRefused, `it holds "file"`},
 		"another's host": {func(c *Config) { c.API, c.Insecure = "192.0.2.1:4040", true }, storage.ErrInvalid, `api "192.0.2.1:4040": this machine can't listen there`},
 	} {
 		cfg := Config{Data: filepath.Join(t.TempDir(), "not", "there")}
@@ -81,7 +81,7 @@ func TestRaftFolderOfAnother(t *testing.T) {
 			return err
 		},
 	} {
-		if err := refuse(); !errors.Is(err, storage.ErrFolderRefused) || !strings.Contains(err.Error(), "correct the paths, or empty both") {
+		if err := refuse(); !errors.Is(err, storage.ErrDataDirRefused) || !strings.Contains(err.Error(), "correct the paths, or empty both") {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

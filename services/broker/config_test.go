@@ -61,7 +61,7 @@ func TestPathThatIsNoFolder(t *testing.T) {
 	for _, data := range []string{file, filepath.Join(file, "below")} {
 		_, err := Open(t.Context(), Config{Data: data, API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0", Gossip: "127.0.0.1:0", Bootstrap: true},
 			slog.New(slog.DiscardHandler))
-		if !errors.Is(err, storage.ErrFolderRefused) {
+		if !errors.Is(err, storage.ErrDataDirRefused) {
 			t.Errorf("%s: %v", data, err)
 		}
 	}

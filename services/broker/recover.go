@@ -43,7 +43,7 @@ type Recovery struct {
 func Recover(ctx context.Context, cfg Config, log *slog.Logger, lost []storage.BrokerID, decide func(Recovery) bool) (out Recovery, err error) {
 	fs, err := vfs.NewOS(cfg.Data)
 	if err != nil {
-		return out, fmt.Errorf("%w: %w", storage.ErrFolderRefused, err)
+		return out, fmt.Errorf("%w: %w", storage.ErrDataDirRefused, err)
 	}
 	defer func() { err = errors.Join(err, fs.Close()) }()
 	dir, err := datadir.Open(fs, rand.Reader)
@@ -57,7 +57,7 @@ func Recover(ctx context.Context, cfg Config, log *slog.Logger, lost []storage.B
 		return out, err
 	}
 	if id.Cluster, err = bootstrap.ParseClusterID(m.Cluster); err != nil || m.Founding || m.Joining {
-		return out, fmt.Errorf("data folder %s: its broker has never been a whole member of a cluster: %w", cfg.Data, storage.ErrFolderRefused)
+		return out, fmt.Errorf("data folder %s: its broker has never been a whole member of a cluster: %w", cfg.Data, storage.ErrDataDirRefused)
 	}
 	r := &recoverer{b: &Broker{cfg: cfg, fs: fs, dir: dir, log: log}}
 	var planErr error

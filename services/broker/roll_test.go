@@ -159,7 +159,7 @@ func TestConfigFaultsAreToldTogether(t *testing.T) {
 func TestFolderRefusals(t *testing.T) {
 	cfg := config(t.TempDir())
 	_, stop := serve(t, cfg)
-	if _, err := broker.Open(t.Context(), cfg, slog.New(slog.DiscardHandler)); !errors.Is(err, storage.ErrFolderRefused) {
+	if _, err := broker.Open(t.Context(), cfg, slog.New(slog.DiscardHandler)); !errors.Is(err, storage.ErrDataDirRefused) {
 		t.Errorf("a folder in use: %v", err)
 	}
 	stop()
@@ -167,7 +167,7 @@ func TestFolderRefusals(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(strange, "thesis.txt"), []byte("x"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := broker.Open(t.Context(), config(strange), slog.New(slog.DiscardHandler)); !errors.Is(err, storage.ErrFolderRefused) {
+	if _, err := broker.Open(t.Context(), config(strange), slog.New(slog.DiscardHandler)); !errors.Is(err, storage.ErrDataDirRefused) {
 		t.Errorf("somebody's folder: %v", err)
 	}
 	if entries, err := os.ReadDir(strange); err != nil || len(entries) != 1 {

@@ -41,7 +41,7 @@ func TestRolledBackDiskStaysRefused(t *testing.T) {
 	cfg.Data = old
 	for i := range 14 {
 		b, err := broker.Open(t.Context(), cfg, slog.New(slog.DiscardHandler))
-		if !errors.Is(err, storage.ErrFolderRefused) {
+		if !errors.Is(err, storage.ErrDataDirRefused) {
 			t.Fatalf("start %d on the old folder: %v, %v", i+1, b, err)
 		}
 	}

@@ -138,7 +138,7 @@ func (b *Broker) refreshLoop(ctx context.Context) error {
 		}
 		err := b.cp.Refresh(ctx, b.store.Stats().LastGroup)
 		switch {
-		case errors.Is(err, storage.ErrFolderRefused):
+		case errors.Is(err, storage.ErrDataDirRefused):
 			return b.node.ExplainRejection(ctx, err) // another process has this identity: one of the two must stop
 		case err != nil && ctx.Err() == nil:
 			b.log.WarnContext(ctx, "journal group not reported", "error", err)

@@ -22,7 +22,7 @@ import (
 // newTier makes the service of the object tier. What it needs of others it asks for when it runs.
 func (b *Broker) newTier() *tier.Service {
 	return tier.New(tier.Config{
-		Self: b.self, Cluster: b.cp.CachedState().Cluster, Bucket: b.cfg.Bucket, PassingAddress: strings.HasSuffix(b.cfg.RPC, ":0"), ProducerExpiry: b.cfg.ProducerExpiry, Grace: b.cfg.DeleteGrace,
+		Self: b.self, Cluster: b.cp.CachedState().Cluster, Bucket: b.cfg.Bucket, EphemeralAddress: strings.HasSuffix(b.cfg.RPC, ":0"), ProducerExpiry: b.cfg.ProducerExpiry, Grace: b.cfg.DeleteGrace,
 	}, tier.Deps{
 		ControlPlane: b.cp, Disk: tierDisk{b.store, b}, Policy: b.tierPolicy, Clock: b.clock.Fault, Logger: b.log,
 		Examine: examineBucket, Observe: b.telemetry.Requested,
@@ -97,7 +97,7 @@ func (c tierDisk) Drop(ctx context.Context, id storage.SegmentID) error {
 func (c tierDisk) Appended() uint64 { return c.Stats().Appended }
 
 // Room implements tier.Disk: how many bytes the disk is short of three times its reserve. At one reserve writes are refused.
-func (c tierDisk) Room() uint64 { return c.Short(3) }
+func (c tierDisk) Room() uint64 { return c.SpaceShortfall(3) }
 
 // newClockGuard may be called as soon as the data directory is open. The guard uses the other services only once the broker runs.
 func (b *Broker) newClockGuard() *clock.Guard {
@@ -113,7 +113,7 @@ func (b *Broker) newClockGuard() *clock.Guard {
 			return skews
 		},
 		ShiftTimes: func(ctx context.Context, until storage.Time, by time.Duration) error {
-			return b.tier.Retention.Jumped(ctx, until, by)
+			return b.tier.Retention.CorrectClockJump(ctx, until, by)
 		},
 	})
 }

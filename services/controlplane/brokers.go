@@ -83,7 +83,7 @@ func (c Brokers) admitBroker(ctx context.Context, req AdmitRequest) (Admission, 
 	st := c.core.root.state.Load()
 	b, ok := st.Broker(req.Broker)
 	if !ok {
-		return Admission{}, fmt.Errorf("it was removed meanwhile: %w", storage.ErrFolderRefused)
+		return Admission{}, fmt.Errorf("it was removed meanwhile: %w", storage.ErrDataDirRefused)
 	}
 	if err := c.addToRoot(ctx, b); err != nil {
 		return Admission{}, err

@@ -188,7 +188,7 @@ func (p *peer) start() error {
 			a, err := o.Admit(asking, AdmitRequest{Broker: p.id, Addresses: map[string]string{"raft": p.cfg.RaftAddress},
 				Attributes: map[string]string{"zone": p.zone}, Level: cmp.Or(p.cl.level, storage.CurrentLevel)})
 			switch {
-			case errors.Is(err, storage.ErrFolderRefused):
+			case errors.Is(err, storage.ErrDataDirRefused):
 				return err
 			case err != nil:
 				continue // nobody could be asked: root judges by itself
@@ -529,7 +529,7 @@ func TestReplacedByCommand(t *testing.T) {
 			t.Fatalf("%+v", g)
 		}
 	}
-	if err := dead.start(); !errors.Is(err, storage.ErrFolderRefused) {
+	if err := dead.start(); !errors.Is(err, storage.ErrDataDirRefused) {
 		t.Fatalf("a removed broker asks for admission: %v", err)
 	}
 }
@@ -614,7 +614,7 @@ func TestWipedBrokerJoinsAnew(t *testing.T) {
 	wiped := cl.nodes[2]
 	wiped.kill()
 	wiped.cfg.Dir = filepath.Join(t.TempDir(), "raft")
-	if err := wiped.start(); !errors.Is(err, storage.ErrFolderRefused) {
+	if err := wiped.start(); !errors.Is(err, storage.ErrDataDirRefused) {
 		t.Fatalf("an empty folder with the old id: %v", err)
 	}
 	cl.start(cl.add())
@@ -641,7 +641,7 @@ func TestLostReplicaIsRefused(t *testing.T) {
 			}
 		}
 	}
-	if cp, err := partly.openAlone(t); !errors.Is(err, storage.ErrFolderRefused) {
+	if cp, err := partly.openAlone(t); !errors.Is(err, storage.ErrDataDirRefused) {
 		t.Fatalf("a folder that has lost its replicas: %v, %v", cp, err)
 	}
 	cl.nodes[0].create("after")
@@ -921,7 +921,7 @@ func TestRemovedWhileRunning(t *testing.T) {
 	}
 	out.kill()
 	cl.settled(3, 0)
-	if _, err := out.openAlone(t); !errors.Is(err, storage.ErrFolderRefused) && !errors.Is(err, storage.ErrUnavailable) {
+	if _, err := out.openAlone(t); !errors.Is(err, storage.ErrDataDirRefused) && !errors.Is(err, storage.ErrUnavailable) {
 		t.Fatalf("a removed broker that asks nobody: %v", err)
 	}
 	cl.nodes[1].create("after")

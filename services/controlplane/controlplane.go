@@ -93,7 +93,7 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps) (*ControlPlan
 	}
 	if fresh && !id.Bootstrapping && !id.Joining {
 		return nil, fmt.Errorf("open control plane: %s holds no metadata of broker %s, which has been part of a cluster before: %w",
-			c.cfg.Dir, id.Broker, storage.ErrFolderRefused)
+			c.cfg.Dir, id.Broker, storage.ErrDataDirRefused)
 	}
 	if c.host, err = raft.Open(ctx, c.cfg.raftConfig(), id.raftIdentity(), c.deps.raftDeps(), c.raftEvents()); err != nil {
 		return nil, fmt.Errorf("open control plane: %w", err)

@@ -93,21 +93,21 @@ func TestFoldersThatAreNotOurs(t *testing.T) {
 	inv.Covers(t, "INV-M11", "INV-R11")
 	n := newNode(t)
 	n.id.Bootstrapping = false
-	n.refusedUnchanged(storage.ErrFolderRefused) // an empty folder of a broker that had one
+	n.refusedUnchanged(storage.ErrDataDirRefused) // an empty folder of a broker that had one
 	n.id.Bootstrapping = true
 	c := n.start()
 	n.create(c, "orders")
-	if _, err := n.open(); !errors.Is(err, storage.ErrFolderRefused) {
+	if _, err := n.open(); !errors.Is(err, storage.ErrDataDirRefused) {
 		t.Fatalf("opened twice: %v", err)
 	}
 	_ = c.Close()
 
 	other := *n
 	other.id.Broker++
-	other.refusedUnchanged(storage.ErrFolderRefused)
+	other.refusedUnchanged(storage.ErrDataDirRefused)
 	other = *n
 	other.id.Cluster[0]++
-	other.refusedUnchanged(storage.ErrFolderRefused)
+	other.refusedUnchanged(storage.ErrDataDirRefused)
 	other = *n
 	other.id.Bootstrapping = true // a founding that was done already is not done again
 	c, err := other.open()
@@ -144,7 +144,7 @@ func TestRolledBackOrClonedDiskIsRefused(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := c.Register(t.Context(), start.boot, start.group, nil); !errors.Is(err, storage.ErrFolderRefused) {
+		if err := c.Register(t.Context(), start.boot, start.group, nil); !errors.Is(err, storage.ErrDataDirRefused) {
 			t.Fatalf("%s: %v", name, err)
 		}
 		// Nothing but root's own replica runs until it is registered.
@@ -159,7 +159,7 @@ func TestRolledBackOrClonedDiskIsRefused(t *testing.T) {
 	n.group = 50
 	c = n.start()
 	c.boot.Store(1) // as if the clone had registered boot 2
-	if err := c.Refresh(t.Context(), 70); !errors.Is(err, storage.ErrFolderRefused) {
+	if err := c.Refresh(t.Context(), 70); !errors.Is(err, storage.ErrDataDirRefused) {
 		t.Fatalf("the original goes on beside its clone: %v", err)
 	}
 }
@@ -181,7 +181,7 @@ func TestOneOfAFolderAndItsCopyIsRegistered(t *testing.T) {
 	}{
 		{1, 3, storage.CurrentLevel, nil},
 		{1, 3, storage.CurrentLevel, nil}, // asked again, as of another member
-		{2, 3, storage.CurrentLevel, storage.ErrFolderRefused},
+		{2, 3, storage.CurrentLevel, storage.ErrDataDirRefused},
 		{3, 4, 0, storage.ErrNewerFormat},
 		{3, 4, storage.CurrentLevel, nil},
 	} {
@@ -208,7 +208,7 @@ func TestLostReplicaIsNotMadeAnew(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := c.Register(t.Context(), 2, 0, nil); !errors.Is(err, storage.ErrFolderRefused) {
+	if err := c.Register(t.Context(), 2, 0, nil); !errors.Is(err, storage.ErrDataDirRefused) {
 		t.Fatalf("a vnode without its data started: %v", err)
 	}
 }
@@ -346,7 +346,7 @@ func TestUnusualAddresses(t *testing.T) {
 	}
 	_ = c.Close()
 	n.cfg.RaftAddress = "127.0.0.1:99999"
-	if _, err := n.open(); err == nil || errors.Is(err, storage.ErrFolderRefused) || !strings.Contains(err.Error(), n.cfg.RaftAddress) {
+	if _, err := n.open(); err == nil || errors.Is(err, storage.ErrDataDirRefused) || !strings.Contains(err.Error(), n.cfg.RaftAddress) {
 		t.Errorf("a port that cannot be: %v", err)
 	}
 }
@@ -382,7 +382,7 @@ func TestDamagedRaftFolderIsRefused(t *testing.T) {
 		if err := os.WriteFile(name, bad, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if c, err := n.open(); !errors.Is(err, storage.ErrFolderRefused) {
+		if c, err := n.open(); !errors.Is(err, storage.ErrDataDirRefused) {
 			if err == nil {
 				_ = c.Close()
 			}

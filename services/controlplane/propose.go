@@ -92,7 +92,7 @@ func rootError(res root.Result) error {
 		return nil
 	case root.OutcomeCloneOrRollback, root.OutcomeStaleBoot, root.OutcomeUnknownBroker, root.OutcomeFounded, root.OutcomeNotFounded,
 		root.OutcomeRemoved:
-		kind = storage.ErrFolderRefused
+		kind = storage.ErrDataDirRefused
 	case root.OutcomeUnknownPolicy:
 		kind = storage.ErrPolicyNotFound
 	case root.OutcomeLimit:

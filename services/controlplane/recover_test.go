@@ -76,7 +76,7 @@ func TestRecover(t *testing.T) {
 	cl.agree(topics)
 	topics["alone"] = left.create("alone").UID
 	for _, p := range dead {
-		if err := p.start(); !errors.Is(err, storage.ErrFolderRefused) {
+		if err := p.start(); !errors.Is(err, storage.ErrDataDirRefused) {
 			t.Fatalf("a broker that was given up: %v", err)
 		}
 	}
@@ -167,7 +167,7 @@ func TestRecoverNothing(t *testing.T) {
 	cl := newCluster(t)
 	cl.start(cl.add())
 	only := cl.nodes[0]
-	if _, err := only.recovered(nil, true); !errors.Is(err, storage.ErrFolderRefused) {
+	if _, err := only.recovered(nil, true); !errors.Is(err, storage.ErrDataDirRefused) {
 		t.Fatalf("a broker that runs: %v", err)
 	}
 	only.kill()
@@ -175,7 +175,7 @@ func TestRecoverNothing(t *testing.T) {
 		t.Fatalf("a cluster of one: %v", err)
 	}
 	only.cfg.Dir = filepath.Join(t.TempDir(), "none")
-	if _, err := only.recovered(nil, true); !errors.Is(err, storage.ErrFolderRefused) {
+	if _, err := only.recovered(nil, true); !errors.Is(err, storage.ErrDataDirRefused) {
 		t.Fatalf("no folder: %v", err)
 	}
 	if left, err := filepath.Glob(filepath.Dir(only.cfg.Dir) + "/*"); err != nil || slices.ContainsFunc(left, func(p string) bool { return filepath.Ext(p) == ".recovering" }) {

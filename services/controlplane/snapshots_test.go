@@ -135,7 +135,7 @@ func TestForeignFoldersStay(t *testing.T) {
 		t.Fatal(err)
 	}
 	before = tree(t, filepath.Join(n.cfg.Dir, hostname))
-	if c, err := n.open(); !errors.Is(err, storage.ErrFolderRefused) || !strings.Contains(err.Error(), hostname) {
+	if c, err := n.open(); !errors.Is(err, storage.ErrDataDirRefused) || !strings.Contains(err.Error(), hostname) {
 		t.Fatalf("open: %v, %v", c, err)
 	}
 	if after := tree(t, filepath.Join(n.cfg.Dir, hostname)); after != before {

@@ -32,10 +32,10 @@ func (c *Core) openRoot(ctx context.Context) error {
 		}
 	}
 	if st.Cluster != c.id.Cluster {
-		return fmt.Errorf("the folder belongs to cluster %s, not %s: %w", st.Cluster, c.id.Cluster, storage.ErrFolderRefused)
+		return fmt.Errorf("the folder belongs to cluster %s, not %s: %w", st.Cluster, c.id.Cluster, storage.ErrDataDirRefused)
 	}
 	if st.WasRemoved(c.id.Broker) {
-		return fmt.Errorf("broker %s was removed from the cluster: %w", c.id.Broker, storage.ErrFolderRefused)
+		return fmt.Errorf("broker %s was removed from the cluster: %w", c.id.Broker, storage.ErrDataDirRefused)
 	}
 	if n := len(st.Ring.Vnodes); n != c.cfg.Vnodes {
 		c.log.InfoContext(ctx, "the recorded ring counts, not the configuration", "recorded_vnodes", n, "configured_vnodes", c.cfg.Vnodes)
@@ -71,7 +71,7 @@ func (c *Core) retryUntilQuorum(ctx context.Context, group string, read func() e
 
 func (c *Core) bootstrapCluster(ctx context.Context) (*root.State, error) {
 	if !c.id.Bootstrapping {
-		return nil, fmt.Errorf("root knows no cluster, and this start may not found one: %w", storage.ErrFolderRefused)
+		return nil, fmt.Errorf("root knows no cluster, and this start may not found one: %w", storage.ErrDataDirRefused)
 	}
 	nonce, err := c.NewNonce()
 	if err != nil {
@@ -83,7 +83,7 @@ func (c *Core) bootstrapCluster(ctx context.Context) (*root.State, error) {
 		return nil, fmt.Errorf("found the cluster: %w", err)
 	}
 	if res.Outcome != root.OutcomeOK {
-		return nil, fmt.Errorf("found the cluster: %s: %w", res.Detail, storage.ErrFolderRefused)
+		return nil, fmt.Errorf("found the cluster: %s: %w", res.Detail, storage.ErrDataDirRefused)
 	}
 	st, err := c.readRoot(ctx)
 	if err != nil {
@@ -228,7 +228,7 @@ func (c *Core) awaitVnode(ctx context.Context, st *root.State, rec root.Vnode, r
 			return err
 		}
 		if res.Outcome != metadata.OutcomeOK {
-			return fmt.Errorf("give it its arcs: %s: %w", res.Detail, storage.ErrFolderRefused)
+			return fmt.Errorf("give it its arcs: %s: %w", res.Detail, storage.ErrDataDirRefused)
 		}
 	}
 	if rec.Confirmed {

@@ -69,7 +69,7 @@ type sealRun struct {
 	why     replication.Reason
 	gone    []storage.BrokerID
 	hook    sealHook // nil: the seal is recorded by itself
-	machine *replication.Pass
+	machine *replication.Sealer
 	votes   map[storage.BrokerID]rangelog.Vote
 	events  chan func() []replication.Order // what came of orders; each is run by the one goroutine that owns the machine
 	pending int
@@ -97,7 +97,7 @@ func (c *Coordinator) runSealProtocol(ctx context.Context, id storage.SegmentID,
 	defer cancel() // what is still under way when the pass is over answers nobody
 	defer c.sealQueue.ClearPriority(id.Range)
 	p := &sealRun{
-		c: c, topic: t, seg: seg, why: why, gone: gone, hook: hook, machine: replication.NewPass(seg.Replicas, int(seg.Quorum), why), votes: map[storage.BrokerID]rangelog.Vote{},
+		c: c, topic: t, seg: seg, why: why, gone: gone, hook: hook, machine: replication.NewSealer(seg.Replicas, int(seg.Quorum), why), votes: map[storage.BrokerID]rangelog.Vote{},
 		events: make(chan func() []replication.Order, 4*len(seg.Replicas)),
 	}
 	defer c.setBlocked(id.Range, "")
@@ -110,7 +110,7 @@ func (c *Coordinator) runSealProtocol(ctx context.Context, id storage.SegmentID,
 	}
 	p.machine.WaitForMore()
 	if len(gone) > 0 {
-		p.machine.GiveUp(gone, seg.Base)
+		p.machine.DeclareLost(gone, seg.Base)
 	}
 	orders := p.machine.Begin()
 	for {

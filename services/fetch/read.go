@@ -184,7 +184,7 @@ func (s *Service) blocked(r *metadata.Range, err error) error {
 	for _, e := range []error{storage.ErrStaleRoute, storage.ErrStaleBoot, storage.ErrUnknownSegment, storage.ErrFenced, storage.ErrUnavailable} {
 		if errors.Is(err, e) {
 			why := s.deps.Blocked(r.ID)
-			if away := (*coldread.Away)(nil); errors.As(err, &away) {
+			if away := (*coldread.UnreachableError)(nil); errors.As(err, &away) {
 				why = fmt.Sprintf("bucket %s, where its records are, does not answer; if it lies elsewhere now: malachi tiering move", away.Bucket)
 			} else if why == "" {
 				why = "its open segment is being closed, or its copies cannot be reached"

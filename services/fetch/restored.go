@@ -22,7 +22,7 @@ func (b *builder) tellRestored(t *metadata.Topic, f *frontier.Frontier) error {
 			continue
 		}
 		if slices.ContainsFunc(t.Owners(), func(o *metadata.Range) bool {
-			return o.State == metadata.RangeSealing && o.Slice.Meets(p.Slice)
+			return o.State == metadata.RangeSealing && o.Slice.Overlaps(p.Slice)
 		}) {
 			text := fmt.Sprintf("range %s is being sealed after a cluster recovery", p.Range)
 			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: text, Retry: lookAgain / 10}
@@ -52,7 +52,7 @@ func resumed(t *metadata.Topic, p frontier.Position) (out []frontier.Position) {
 		if r.Slice.Covers(p.Slice) {
 			at.Slice = p.Slice
 		}
-		if r.Slice.Meets(p.Slice) {
+		if r.Slice.Overlaps(p.Slice) {
 			out = append(out, at)
 		}
 	}

@@ -275,7 +275,7 @@ func (c *call) wouldOvertake(r *metadata.Range, to *metadata.Segment) bool {
 	for id, first := range c.inFlight {
 		switch {
 		case first.writes == 0:
-		case id != r.ID && first.slice.Meets(r.Slice), id == r.ID && (first.to != to.ID || to.Primary() != c.s.deps.Self):
+		case id != r.ID && first.slice.Overlaps(r.Slice), id == r.ID && (first.to != to.ID || to.Primary() != c.s.deps.Self):
 			return true
 		}
 	}

@@ -683,8 +683,8 @@ func (k *knows) Append(_ *metadata.Segment, b []byte, done func(wire.Appended, e
 	if err != nil {
 		return err
 	}
-	switch v, at := k.table.Judge(&h); v {
-	case producers.Partly:
+	switch v, at := k.table.Classify(&h); v {
+	case producers.PartialDuplicate:
 		if !k.later {
 			return storage.ErrResplit
 		}
@@ -693,7 +693,7 @@ func (k *knows) Append(_ *metadata.Segment, b []byte, done func(wire.Appended, e
 		done(wire.Appended{AppendTime: at.AppendTime, Duplicate: true}, nil)
 	default:
 		k.took = append(k.took, h)
-		k.table.Note(storage.RangeID{}, &h)
+		k.table.Record(storage.RangeID{}, &h)
 		done(wire.Appended{AppendTime: 9}, nil)
 	}
 	return nil
@@ -717,7 +717,7 @@ func TestPartlyKnownBatch(t *testing.T) {
 		}
 		eighth := storage.Slice{Prefix: 5, Depth: 3}
 		k := &knows{table: producers.NewTable(), later: later}
-		k.table.Note(storage.RangeID{}, &batch.Header{Kind: batch.KindData, Producer: storage.ProducerID{1}, Sequence: 7, Slice: eighth, Records: 1})
+		k.table.Record(storage.RangeID{}, &batch.Header{Kind: batch.KindData, Producer: storage.ProducerID{1}, Sequence: 7, Slice: eighth, Records: 1})
 		s := New(Deps{Self: self, Topics: w, Heads: w, Router: k})
 		for _, known := range []bool{false, true} {
 			res, err := s.Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Batches: [][]byte{bytes.Clone(data)}})
@@ -730,7 +730,7 @@ func TestPartlyKnownBatch(t *testing.T) {
 		}
 		records := uint32(0)
 		for _, h := range k.took {
-			if records += h.Records; h.Slice.Meets(eighth) {
+			if records += h.Records; h.Slice.Overlaps(eighth) {
 				t.Errorf("what is known is appended again, for slice %s", h.Slice)
 			}
 		}

@@ -102,7 +102,7 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 		}
 		return nil
 	})
-	store, err := rangelog.Open(rangelog.Config{Journal: journal.Config{FileBytes: 256 << 10, MaxBytes: 4 << 20}, DiskReserve: 1, RoomPatience: time.Second / 2},
+	store, err := rangelog.Open(rangelog.Config{Journal: journal.Config{FileBytes: 256 << 10, MaxBytes: 4 << 20}, DiskReserve: 1, ReserveTimeout: time.Second / 2},
 		rangelog.Deps{FS: b.disk, Logger: slog.New(slog.DiscardHandler), NewJournalID: journal.ID{byte(b.id)}})
 	if err != nil {
 		t.Fatal(err)

@@ -149,13 +149,13 @@ func (p *primary) loadTableAndResume(ctx context.Context) {
 
 // checkSequence says whether a batch is to be appended: an error refuses it, and of a duplicate the caller is told the outcome of the original. Called with mu held.
 func (p *primary) checkSequence(now time.Time, h *batch.Header, done func(wire.Appended, error)) (appendIt bool, err error) {
-	verdict, at := p.dedup.table.Judge(h)
+	verdict, at := p.dedup.table.Classify(h)
 	switch verdict {
 	case producers.Stale:
 		return false, fmt.Errorf("batch %d of its producer: %w", h.Sequence, storage.ErrStaleSequence)
 	case producers.Fenced:
 		return false, fmt.Errorf("epoch %d of its producer: %w", h.Epoch, storage.ErrFencedProducer)
-	case producers.Partly:
+	case producers.PartialDuplicate:
 		return false, fmt.Errorf("batch %d of its producer: %w", h.Sequence, storage.ErrResplit)
 	case producers.Duplicate:
 		return false, p.ackDuplicate(now, h, at, done)
@@ -164,7 +164,7 @@ func (p *primary) checkSequence(now time.Time, h *batch.Header, done func(wire.A
 }
 
 // ackDuplicate gives a duplicate the outcome of its original. Called with mu held.
-func (p *primary) ackDuplicate(now time.Time, h *batch.Header, at producers.Place, done func(wire.Appended, error)) error {
+func (p *primary) ackDuplicate(now time.Time, h *batch.Header, at producers.Location, done func(wire.Appended, error)) error {
 	end := storage.EndAfter(at.Last, 1)
 	a := wire.Appended{Base: end.Next() - storage.Offset(h.Records), End: end, AppendTime: at.AppendTime, Duplicate: true}
 	here := at.Range == p.id.Range && at.Last >= p.base

@@ -159,7 +159,7 @@ func (h *producerHistory) scanProducers(ctx context.Context, seg *metadata.Segme
 }
 
 // checkDurable reports by nil that what lies at a place of a closed segment is as safe as if it was appended again: by as many disks, or in a bucket.
-func (h *producerHistory) checkDurable(ctx context.Context, at producers.Place, quorum int) error {
+func (h *producerHistory) checkDurable(ctx context.Context, at producers.Location, quorum int) error {
 	t, err := h.deps.Topic(ctx, at.Range.Topic, func(*metadata.Topic) bool { return true })
 	if err != nil {
 		return fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)

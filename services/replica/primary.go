@@ -160,7 +160,7 @@ func (p *primary) tryAppend(h batch.Header, b []byte, done func(wire.Appended, e
 	if err := p.writeBatch(now, &h, b, done); err != nil {
 		return err
 	}
-	p.dedup.table.Note(p.id.Range, &h)
+	p.dedup.table.Record(p.id.Range, &h)
 	p.dedup.sinceTable += int64(len(b))
 	p.meter.countBatch(&h, b)
 	p.addBytes(int64(len(b))) // tables do not count: that of many producers may be larger than a small segment
@@ -170,7 +170,7 @@ func (p *primary) tryAppend(h batch.Header, b []byte, done func(wire.Appended, e
 // writeBatch appends a batch, and leaves in h what it was stamped with. Called with mu held.
 func (p *primary) writeBatch(now time.Time, h *batch.Header, b []byte, done func(wire.Appended, error)) error {
 	size := int64(len(b))
-	base, err := p.machine.Take(h.Records)
+	base, err := p.machine.AssignOffsets(h.Records)
 	if err != nil {
 		return err
 	}
@@ -181,13 +181,13 @@ func (p *primary) writeBatch(now time.Time, h *batch.Header, b []byte, done func
 	}
 	batch.Stamp(b, base, at, covered)
 	if *h, err = batch.ParseHeader(b); err != nil {
-		p.machine.GiveBack(base)
+		p.machine.ReleaseOffsets(base)
 		return err
 	}
 	a := wire.Appended{Base: base, End: h.End(), AppendTime: at}
 	err = p.s.deps.Store.AppendInRoom(p.id, h, b, func(err error) { p.onLocalSync(a.End, err) })
 	if err != nil {
-		p.machine.GiveBack(base)
+		p.machine.ReleaseOffsets(base)
 		p.handleStoreError(now, err)
 		if errors.Is(err, rangelog.ErrNoRoom) {
 			return &noSpaceError{len(b)}
@@ -264,7 +264,7 @@ func (p *primary) queueForFollowers(b shipped) {
 func (p *primary) trimRecent() {
 	keep := p.machine.Next()
 	for _, f := range p.feeds {
-		if from, ok := f.Keep(); ok {
+		if from, ok := f.RetainFrom(); ok {
 			keep = min(keep, from)
 		}
 	}
@@ -414,7 +414,7 @@ func (p *primary) limitFollowerBuffers(live int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, f := range p.feeds {
-		f.Bound(live)
+		f.SetLiveLimit(live)
 	}
 	p.trimRecent()
 }

@@ -172,7 +172,7 @@ func (s *Service) appendFenced(ctx context.Context, id storage.SegmentID, batche
 	done := make(chan error, len(batches))
 	for i := range batches {
 		b := &batches[i]
-		if err := s.deps.Store.Recovered(id, &b.Header, b.Data, func(err error) { done <- err }); err != nil {
+		if err := s.deps.Store.AppendRecovered(id, &b.Header, b.Data, func(err error) { done <- err }); err != nil {
 			return 0, err
 		}
 		end = b.Header.End()
@@ -231,7 +231,7 @@ func (s *Service) readWritten(ctx context.Context, id storage.SegmentID, from st
 
 // Prefix reads the own copy from the front as far as it verifies, at most to limit. An error says nothing of what it holds.
 func (s *Service) Prefix(_ context.Context, id storage.SegmentID, limit storage.End) (wire.Prefix, error) {
-	have, fault, err := s.deps.Store.Prefix(id, limit)
+	have, fault, err := s.deps.Store.ValidPrefix(id, limit)
 	switch {
 	case errors.Is(err, storage.ErrUnknownSegment):
 		return wire.Prefix{Fault: err.Error()}, nil

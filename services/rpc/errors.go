@@ -99,7 +99,7 @@ var sentinels = []struct {
 	{storage.ErrCorrupt, v1.Reason_DATA_CORRUPT, 0},
 	{storage.ErrNewerFormat, v1.Reason_INVALID_BATCH, 0},
 	{storage.ErrOutcomeUnknown, v1.Reason_NO_QUORUM, 100 * time.Millisecond},
-	{storage.ErrFolderRefused, v1.Reason_UNAVAILABLE, time.Second},
+	{storage.ErrDataDirRefused, v1.Reason_UNAVAILABLE, time.Second},
 	{storage.ErrClosed, v1.Reason_SHUTTING_DOWN, time.Second},
 	{storage.ErrUnavailable, v1.Reason_UNAVAILABLE, 100 * time.Millisecond},
 	{storage.ErrInvalid, v1.Reason_INVALID_ARGUMENT, 0},

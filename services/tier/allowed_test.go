@@ -20,8 +20,8 @@ import (
 var errNotAllowed = errors.New("not one that callers may name")
 
 // allowing is a restore by somebody who may name only these buckets.
-func allowing(urls ...string) restore.Wanted {
-	return restore.Wanted{Allow: func(url string) error {
+func allowing(urls ...string) restore.Options {
+	return restore.Options{Allow: func(url string) error {
 		for _, u := range urls {
 			if url == u {
 				return nil
@@ -32,7 +32,7 @@ func allowing(urls ...string) restore.Wanted {
 }
 
 // The restore succeeds once a policy of that name exists.
-func TestRestoreBringsNoBucketIn(t *testing.T) {
+func TestRestoreRejectsPolicyWithDisallowedBucket(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		far, policy := "s3://far/x", "far"
 		topic := w.topic("orders", 1)
@@ -66,7 +66,7 @@ func TestRestoreBringsNoBucketIn(t *testing.T) {
 }
 
 // A bucket named only by a manifest is opened if the caller may use it or the cluster already does. Otherwise the topic can be restored without it.
-func TestRestoreOpensNoBucketUnasked(t *testing.T) {
+func TestRestoreOpensOnlyAllowedBuckets(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		const url = "s3://other/x"
 		other := memstore.New(memstore.Config{})
@@ -84,7 +84,7 @@ func TestRestoreOpensNoBucketUnasked(t *testing.T) {
 		w.killAll()
 
 		for name, c := range map[string]struct {
-			want restore.Wanted
+			want restore.Options
 			used bool
 			why  string
 		}{
@@ -106,7 +106,7 @@ func TestRestoreOpensNoBucketUnasked(t *testing.T) {
 			pass(time.Minute)
 			s := n.brokers[brokerB].service
 			var reads []string
-			c.want.Reads = func(_ context.Context, url string) error { reads = append(reads, url); return nil }
+			c.want.OnOpen = func(_ context.Context, url string) error { reads = append(reads, url); return nil }
 			plans, err := s.Restore.Plans(t.Context(), "mem:/old", cluster, c.want)
 			if err != nil || len(plans) != 1 || (plans[0].Plan == nil) != (c.why != "") || !strings.Contains(plans[0].Why, c.why) || (opened.Load() == 0) != (c.why != "") {
 				t.Errorf("%s: %+v, %v, opened %d times", name, plans, err, opened.Load())

@@ -35,7 +35,7 @@ func BenchmarkRestore(b *testing.B) {
 				w := newWorld(b)
 				w.cluster, w.others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": old}
 				w.brokers[brokerA].start()
-				if got, err := w.brokers[brokerA].service.Restore.Topic(b.Context(), "mem:/old", cluster, uid, restore.Wanted{}); err != nil || got.Plan.Segments != n {
+				if got, err := w.brokers[brokerA].service.Restore.Topic(b.Context(), "mem:/old", cluster, uid, restore.Options{}); err != nil || got.Plan.Segments != n {
 					b.Fatal(err, got.Why)
 				}
 				w.killAll()

@@ -11,7 +11,7 @@ import (
 )
 
 // The list follows added, moved and removed brokers.
-func TestBucketKnowsTheBrokers(t *testing.T) {
+func TestBrokerAddressesAreWrittenToBucket(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)
 		at := func(addresses ...string) {

@@ -26,7 +26,7 @@ func names(t testing.TB, b objectstore.Bucket, prefix string) (out []string) {
 }
 
 // A clone neither writes nor deletes, reports why, and keeps its replicas. The original continues, and the clone works with its own bucket.
-func TestCopyOfAFolderTouchesNothing(t *testing.T) {
+func TestClonedClusterDoesNotModifyBucket(t *testing.T) {
 	inv.Covers(t, "INV-D9", "INV-T2", "INV-T3")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -52,7 +52,7 @@ func TestCopyOfAFolderTouchesNothing(t *testing.T) {
 		if st := service.Status().Buckets; len(st) != 1 || !strings.Contains(st[0].Fault, claim.Help) {
 			t.Errorf("the copy's status does not say what to do: %+v", st)
 		}
-		if _, err := service.Sweep.Buckets(t.Context(), false); !errors.Is(err, storage.ErrConflict) {
+		if _, err := service.Sweep.SweepBuckets(t.Context(), false); !errors.Is(err, storage.ErrConflict) {
 			t.Errorf("the copy sweeps the bucket: %v", err)
 		}
 		if err := service.Flush(t.Context(), same.Name, nil); !errors.Is(err, storage.ErrConflict) {
@@ -114,7 +114,7 @@ func TestReclaim(t *testing.T) {
 }
 
 // Newer manifest versions reveal the rollback even if no broker restarted in between.
-func TestSetBackIsSeen(t *testing.T) {
+func TestRolledBackClusterIsDetected(t *testing.T) {
 	inv.Covers(t, "INV-D9", "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -130,12 +130,12 @@ func TestSetBackIsSeen(t *testing.T) {
 			pass(2 * time.Minute)
 		}
 		w.killAll()
-		before := names(t, w.store, tiering.Segments(cluster))
+		before := names(t, w.store, tiering.SegmentPrefix(cluster))
 
 		seg := old.seal(same, 0, 3, brokerA)
 		old.brokers[brokerA].start()
 		pass(10 * time.Minute)
-		if now := names(t, w.store, tiering.Segments(cluster)); old.record(same.UID).Segment(seg.ID).Object != nil || !slices.Equal(now, before) {
+		if now := names(t, w.store, tiering.SegmentPrefix(cluster)); old.record(same.UID).Segment(seg.ID).Object != nil || !slices.Equal(now, before) {
 			t.Errorf("it has uploaded something: %v", now)
 		}
 		if err := old.brokers[brokerA].service.Flush(t.Context(), same.Name, nil); !errors.Is(err, storage.ErrConflict) {
@@ -195,7 +195,7 @@ func TestUploadsWaitForObjections(t *testing.T) {
 		b.kill()
 		w.seal(topic, 0, 2, brokerA)
 		b.start()
-		pass(claim.Patience - time.Second)
+		pass(claim.ObjectionPeriod - time.Second)
 		if w.tiered() {
 			t.Fatal("nobody could object")
 		}
@@ -207,7 +207,7 @@ func TestUploadsWaitForObjections(t *testing.T) {
 }
 
 // This also holds while both URLs are in use and after one has moved.
-func TestBucketInOtherWords(t *testing.T) {
+func TestEquivalentBucketURLsShareClaim(t *testing.T) {
 	inv.Covers(t, "INV-T9")
 	bubble(t, func(t *testing.T, w *world) {
 		w.others = map[string]*memstore.Store{"mem:/?region=x": w.store, "mem:/moved": w.store}

@@ -15,12 +15,12 @@ import (
 
 const (
 	// A flush polls the metadata every flushPollInterval and the bucket every flushVerifyInterval.
-	flushLook = 200 * time.Millisecond
-	flushAsk  = time.Second
+	flushPollInterval   = 200 * time.Millisecond
+	flushVerifyInterval = time.Second
 )
 
-// Left describes the work that a flush is waiting for.
-type Left struct {
+// FlushProgress describes the work that a flush is waiting for.
+type FlushProgress struct {
 	Topic    string
 	Open     int    // non-empty segments that are not sealed yet
 	Segments int    // sealed segments without an object
@@ -31,8 +31,8 @@ type Left struct {
 }
 
 // Flush seals a topic's non-empty open segments and waits until all records acknowledged before the call are in the bucket, with a manifest. Missing objects are re-uploaded. progress, if not nil, is called periodically. Errors: storage.ErrTopicNotFound, ErrInvalid (the topic is not tiered), ErrConflict (tiering is paused, or a clone owns the bucket), ErrCorrupt (a missing object has no replica; the rest is flushed), ErrUnavailable (ctx ended).
-func (s *Service) Flush(ctx context.Context, name string, told func(Left)) error {
-	return s.FlushTo(ctx, name, "", told)
+func (s *Service) Flush(ctx context.Context, name string, progress func(FlushProgress)) error {
+	return s.FlushTo(ctx, name, "", progress)
 }
 
 // UnfinishedError reports a flush that ended before completion.
@@ -46,7 +46,7 @@ type UnfinishedError struct {
 func (e *UnfinishedError) Unwrap() error { return e.error }
 
 // FlushTo is Flush for the records before cursor; an empty cursor means the committed end. It also fails with *UnfinishedError, or if the cursor is invalid for the topic.
-func (s *Service) FlushTo(ctx context.Context, name, cursor string, told func(Left)) error {
+func (s *Service) FlushTo(ctx context.Context, name, cursor string, progress func(FlushProgress)) error {
 	t, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 	if err == nil {
 		_, err = s.deps.ControlPlane.ReadState(ctx) // the refusals below are final
@@ -61,34 +61,34 @@ func (s *Service) FlushTo(ctx context.Context, name, cursor string, told func(Le
 		return fmt.Errorf("flush topic %s: its policy has tiering off, or there is no bucket: %w", name, storage.ErrInvalid)
 	}
 	if cursor == "" {
-		if cursor, err = s.acknowledged(ctx, t); err != nil {
+		if cursor, err = s.committedCursor(ctx, t); err != nil {
 			return fmt.Errorf("flush topic %s: %w", name, err)
 		}
 	}
-	until, err := ends(t, cursor)
+	until, err := rangeEndsAt(t, cursor)
 	if err != nil {
 		return fmt.Errorf("flush topic %s: cursor: %w: %w", name, storage.ErrInvalid, err)
 	}
 	for {
-		left, next, why := s.left(t, until), flushLook, ""
+		left, next, why := s.sealAndCountPending(t, until), flushPollInterval, ""
 		if left.Open == 0 && left.Segments == 0 {
-			if left.Missing, err = s.shown(ctx, t, until); left.Missing == 0 && !errors.Is(err, storage.ErrUnavailable) {
+			if left.Missing, err = s.verifyFlushed(ctx, t, until); left.Missing == 0 && !errors.Is(err, storage.ErrUnavailable) {
 				return err
 			}
-			next = flushAsk
+			next = flushVerifyInterval
 			if err != nil {
 				why = "; " + err.Error()
 			}
 		}
-		if url := s.Topics.Policy(t).Bucket; s.Buckets.Lost(url) {
-			return fmt.Errorf("flush topic %s: %w", name, claim.Taken(url))
+		if url := s.Topics.Policy(t).Bucket; s.Buckets.ClaimLost(url) {
+			return fmt.Errorf("flush topic %s: %w", name, claim.TakenError(url))
 		}
-		if told != nil {
-			told(left)
+		if progress != nil {
+			progress(left)
 		}
 		select {
 		case <-ctx.Done():
-			return &UnfinishedError{cursor, fmt.Errorf("flush topic %s: %s%s: %w: %w", name, s.waitsFor(t, left), why, storage.ErrUnavailable, ctx.Err())}
+			return &UnfinishedError{cursor, fmt.Errorf("flush topic %s: %s%s: %w: %w", name, s.describePending(t, left), why, storage.ErrUnavailable, ctx.Err())}
 		case <-time.After(next):
 		}
 		if t, err = s.Topics.CachedActiveTopic(t.UID); err != nil {
@@ -97,15 +97,15 @@ func (s *Service) FlushTo(ctx context.Context, name, cursor string, told func(Le
 	}
 }
 
-// shown checks that the bucket has all of the topic's objects below until, and then writes the manifests. If some are missing, it schedules their re-upload and returns their count. Errors: storage.ErrCorrupt (a missing object has no replica), storage.ErrUnavailable, or those of manifests.Service.WriteTopic.
-func (s *Service) shown(ctx context.Context, t *metadata.Topic, until map[storage.RangeID]storage.End) (replaced int, err error) {
-	missing, err := s.Audit.Absent(ctx, t, until)
+// verifyFlushed checks that the bucket has all of the topic's objects below until, and then writes the manifests. If some are missing, it schedules their re-upload and returns their count. Errors: storage.ErrCorrupt (a missing object has no replica), storage.ErrUnavailable, or those of manifests.Service.WriteTopic.
+func (s *Service) verifyFlushed(ctx context.Context, t *metadata.Topic, until map[storage.RangeID]storage.End) (replaced int, err error) {
+	missing, err := s.Audit.FindMissing(ctx, t, until)
 	if err != nil {
 		return 0, err
 	}
 	var lost []*metadata.Segment
 	for _, seg := range missing {
-		if s.Audit.Missed(seg.ID); len(seg.Replicas) > 0 {
+		if s.Audit.ReportMissing(seg.ID); len(seg.Replicas) > 0 {
 			replaced++
 		} else {
 			lost = append(lost, seg)
@@ -115,7 +115,7 @@ func (s *Service) shown(ctx context.Context, t *metadata.Topic, until map[storag
 		return replaced, nil
 	}
 	if len(lost) > 0 {
-		if err := s.Audit.Unseen(ctx, lost[0]); err != nil {
+		if err := s.Audit.ConfirmMissingOnPeers(ctx, lost[0]); err != nil {
 			return 0, fmt.Errorf("%w: %w", storage.ErrUnavailable, err)
 		}
 	}
@@ -130,8 +130,8 @@ func (s *Service) shown(ctx context.Context, t *metadata.Topic, until map[storag
 		t.Name, len(lost), s.Buckets.Key(lost[0]), lost[0].Object.Bucket, storage.ErrCorrupt)
 }
 
-// waitsFor describes the remaining work, the next uploader, and any known bucket error.
-func (s *Service) waitsFor(t *metadata.Topic, left Left) string {
+// describePending describes the remaining work, the next uploader, and any known bucket error.
+func (s *Service) describePending(t *metadata.Topic, left FlushProgress) string {
 	if left.Missing > 0 {
 		return fmt.Sprintf("%d objects are missing from the bucket and must be re-uploaded", left.Missing)
 	}
@@ -154,8 +154,8 @@ func (s *Service) waitsFor(t *metadata.Topic, left Left) string {
 	return out
 }
 
-// acknowledged returns a cursor after all records acknowledged so far.
-func (s *Service) acknowledged(ctx context.Context, t *metadata.Topic) (string, error) {
+// committedCursor returns a cursor after all records acknowledged so far.
+func (s *Service) committedCursor(ctx context.Context, t *metadata.Topic) (string, error) {
 	all := frontier.Frontier{Topic: t.UID}
 	for _, r := range t.Owners() {
 		end := r.SealedEnd
@@ -170,8 +170,8 @@ func (s *Service) acknowledged(ctx context.Context, t *metadata.Topic) (string, 
 	return all.Token()
 }
 
-// ends converts a cursor to an end offset for each range of the topic.
-func ends(t *metadata.Topic, cursor string) (map[storage.RangeID]storage.End, error) {
+// rangeEndsAt converts a cursor to an end offset for each range of the topic.
+func rangeEndsAt(t *metadata.Topic, cursor string) (map[storage.RangeID]storage.End, error) {
 	f, err := frontier.Parse(cursor, t.UID)
 	if err != nil {
 		return nil, err
@@ -188,14 +188,14 @@ func ends(t *metadata.Topic, cursor string) (map[storage.RangeID]storage.End, er
 	return out, nil
 }
 
-// left counts the segments below until that are not uploaded, and requests a seal for the open ones.
-func (s *Service) left(t *metadata.Topic, until map[storage.RangeID]storage.End) Left {
-	out := Left{Topic: t.Name}
+// sealAndCountPending counts the segments below until that are not uploaded, and requests a seal for the open ones.
+func (s *Service) sealAndCountPending(t *metadata.Topic, until map[storage.RangeID]storage.End) FlushProgress {
+	out := FlushProgress{Topic: t.Name}
 	for _, r := range t.Ranges() {
 		for _, seg := range r.Closed {
 			if seg.HasData() && (seg.Object == nil || seg.Outdated()) && seg.DeleteTime() == 0 && until[r.ID].Holds(seg.Base) {
 				if out.Segments++; out.Next == 0 {
-					out.Next = s.Topics.Holder(seg)
+					out.Next = s.Topics.FirstLiveReplica(seg)
 				}
 				out.Bytes += seg.DataBytes
 			}

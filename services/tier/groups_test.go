@@ -41,7 +41,7 @@ func (w *world) groups(t *metadata.Topic) (objects int, newest *manifest.Groups)
 }
 
 // Backups follow commits and deletions with few PUTs, across leader changes. An idle group causes no requests.
-func TestBucketFollowsGroups(t *testing.T) {
+func TestConsumerGroupsAreBackedUp(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		topic, quiet := w.topic("orders", 1), w.topic("quiet", 1)
 		w.seal(topic, 0, 5, brokerA)
@@ -81,7 +81,7 @@ func TestBucketFollowsGroups(t *testing.T) {
 }
 
 // Positions are also restored under a new topic name. A corrupt backup does not block the topic.
-func TestGroupsComeBack(t *testing.T) {
+func TestRestoreRecoversConsumerGroups(t *testing.T) {
 	inv.Covers(t, "INV-G10")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -99,12 +99,12 @@ func TestGroupsComeBack(t *testing.T) {
 		n.cluster, n.others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.store}
 		n.startAll()
 		s := n.brokers[brokerB].service
-		plans, err := s.Restore.Plans(t.Context(), "mem:/old", cluster, restore.Wanted{})
+		plans, err := s.Restore.Plans(t.Context(), "mem:/old", cluster, restore.Options{})
 		if err != nil || len(plans) != 1 || len(plans[0].Plan.Groups) != 2 {
 			t.Fatalf("%+v, %v", plans, err)
 		}
 		for _, as := range []string{"", "copy"} {
-			r, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Wanted{As: as})
+			r, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Options{As: as})
 			if err != nil || r.Note != "" || len(r.Plan.Groups) != 2 {
 				t.Fatalf("%+v, %v", r, err)
 			}
@@ -124,7 +124,7 @@ func TestGroupsComeBack(t *testing.T) {
 		for _, o := range page.Objects {
 			w.store.Damage(o.Key, 50)
 		}
-		r, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Wanted{As: "without"})
+		r, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Options{As: "without"})
 		if err != nil || r.Note == "" || len(r.Plan.Groups) != 0 {
 			t.Errorf("%+v, %v", r, err)
 		}

@@ -24,7 +24,7 @@ func (w *world) empty() {
 }
 
 // Flush re-uploads missing objects and manifests, on any broker. An object without a replica is an error but does not block the rest.
-func TestFlushSeesTheObjects(t *testing.T) {
+func TestFlushVerifiesObjectsExist(t *testing.T) {
 	inv.Covers(t, "INV-T1")
 	bubble(t, func(t *testing.T, w *world) {
 		w.scrubs = 10_000 * time.Hour
@@ -96,7 +96,7 @@ func TestMissingObjectsAreFoundByRestartedBrokers(t *testing.T) {
 	})
 }
 
-func TestMissingObjectIsMadeAnewBeforeItsCopiesGo(t *testing.T) {
+func TestMissingObjectIsReuploadedBeforeEviction(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T2")
 	bubble(t, func(_ *testing.T, w *world) {
 		w.scrubs = 10_000 * time.Hour
@@ -113,7 +113,7 @@ func TestMissingObjectIsMadeAnewBeforeItsCopiesGo(t *testing.T) {
 	})
 }
 
-func TestMountedOver(t *testing.T) {
+func TestRemountedDirectoryIsReopened(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
 		w.seal(topic, 0, 2, brokerA)

@@ -105,7 +105,7 @@ func TestMovedBucketIsReadAndWritten(t *testing.T) {
 	})
 }
 
-func TestMoveOntoAnother(t *testing.T) {
+func TestMoveRejectsBucketClaimedByClone(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)

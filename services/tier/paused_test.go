@@ -15,7 +15,7 @@ import (
 )
 
 // This covers recorded evictions, disk pressure (which is logged) and deletions in the bucket.
-func TestNothingGoesWhilePaused(t *testing.T) {
+func TestNothingIsDeletedWhilePaused(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	bubble(t, func(t *testing.T, w *world) {
 		log := w.listen()
@@ -43,10 +43,10 @@ func TestNothingGoesWhilePaused(t *testing.T) {
 				t.Errorf("copy %d is gone", i)
 			}
 		}
-		if _, err := s.Sweep.Buckets(t.Context(), false); !errors.Is(err, storage.ErrConflict) || w.object(condemned) == nil {
+		if _, err := s.Sweep.SweepBuckets(t.Context(), false); !errors.Is(err, storage.ErrConflict) || w.object(condemned) == nil {
 			t.Errorf("the bucket was swept: %v", err)
 		}
-		if got, err := s.Sweep.Buckets(t.Context(), true); err != nil || got[0].Removed.Count == 0 {
+		if got, err := s.Sweep.SweepBuckets(t.Context(), true); err != nil || got[0].Removed.Count == 0 {
 			t.Errorf("a dry run: %+v, %v", got, err)
 		}
 		set(false)
@@ -77,7 +77,7 @@ func TestNothingIsAdoptedWhilePaused(t *testing.T) {
 		n.cluster, n.others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.store}
 		n.startAll()
 		s := n.brokers[brokerB].service
-		if _, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Wanted{}); err != nil {
+		if _, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Options{}); err != nil {
 			t.Fatal(err)
 		}
 		adopt := func() (done int, err error) {
@@ -97,7 +97,7 @@ func TestNothingIsAdoptedWhilePaused(t *testing.T) {
 				t.Errorf("%s: %d segments are copied, %v", when, done, err)
 			}
 		}
-		if _, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Wanted{As: "copy"}); !errors.Is(err, storage.ErrConflict) || len(n.CachedTopics(0)) != 1 {
+		if _, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Options{As: "copy"}); !errors.Is(err, storage.ErrConflict) || len(n.CachedTopics(0)) != 1 {
 			t.Errorf("restored under another name: %v", err)
 		}
 		n.do(func() { n.lose, n.root.TieringPaused = nil, false })

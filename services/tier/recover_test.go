@@ -39,7 +39,7 @@ func (d survivorDisk) Info(id storage.SegmentID) (rangelog.Info, error) {
 	return rangelog.Info{Base: r.base, End: r.End}, nil
 }
 
-func (d survivorDisk) Prefix(id storage.SegmentID, _ storage.End) (have rangelog.Recorded, fault, err error) {
+func (d survivorDisk) ValidPrefix(id storage.SegmentID, _ storage.End) (have rangelog.Recorded, fault, err error) {
 	_, err = d.Info(id)
 	return rangelog.Recorded{End: d[id].End, Bytes: d[id].Bytes, Digest: d[id].Digest}, nil, err
 }
@@ -96,7 +96,7 @@ func (w *world) runHistory(rng *rand.Rand) (states []*metadata.View, flushed []*
 			if err := w.brokers[brokerB].service.Flush(w.t.Context(), t.Name, nil); err != nil {
 				w.t.Fatal(err)
 			}
-			flushed = slices.AppendSeq(flushed, topics.Closed(w.record(t.UID)))
+			flushed = slices.AppendSeq(flushed, topics.SealedSegments(w.record(t.UID)))
 		default:
 			w.seal(t, k, 3, brokerB, brokerA, brokerC)
 		}
@@ -130,7 +130,7 @@ func (w *world) checkRecoveredTopic(t, lost *metadata.Topic, disk survivorDisk) 
 			w.t.Errorf("range %s continues in the lost timeline", r.ID)
 		}
 	}
-	for was := range topics.Closed(lost) {
+	for was := range topics.SealedSegments(lost) {
 		r := t.Range(was.ID.Range)
 		if r == nil {
 			if gone, _ := (metadata.Lineage{Topic: t}).Range(was.ID.Range); len(gone.Cut) == 0 {
@@ -200,7 +200,7 @@ func (w *world) simulateRecovery(rng *rand.Rand, unreachable bool) {
 		cancel()
 	}
 	pass(time.Minute)
-	if _, err := a.service.Sweep.Buckets(t.Context(), false); err != nil && !unreachable {
+	if _, err := a.service.Sweep.SweepBuckets(t.Context(), false); err != nil && !unreachable {
 		t.Error(err)
 	}
 	for _, was := range flushed {

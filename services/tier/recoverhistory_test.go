@@ -69,7 +69,7 @@ func (w *world) flushTopics() (flushed []*metadata.Segment) {
 		if err := w.brokers[brokerA].service.Flush(ctx, t.Name, nil); err != nil {
 			w.t.Fatalf("flush %s: %v", t.Name, err)
 		}
-		flushed = slices.AppendSeq(flushed, topics.Closed(w.record(t.UID)))
+		flushed = slices.AppendSeq(flushed, topics.SealedSegments(w.record(t.UID)))
 	}
 	return flushed
 }

@@ -64,7 +64,7 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 		}
 		was := w.brokers[brokerA].batches(w.record(topic.UID))
 		w.must(&metadata.DeleteTopic{Name: "gone", Nonce: w.nonce(), Time: 9})
-		if err := w.brokers[brokerA].service.Manifests.Farewell(t.Context(), w.record(deleted.UID)); err != nil {
+		if err := w.brokers[brokerA].service.Manifests.WriteTombstone(t.Context(), w.record(deleted.UID)); err != nil {
 			t.Fatal(err)
 		}
 		week := tiering.Max(7 * 24 * time.Hour)
@@ -102,7 +102,7 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 		if did, err = s.Restore.Policies(t.Context(), "mem:/old", from); err != nil || len(did.Kept) != 2 {
 			t.Errorf("what is here now does not stay: %+v, %v", did, err)
 		}
-		plans, err := s.Restore.Plans(t.Context(), "mem:/old", from, restore.Wanted{})
+		plans, err := s.Restore.Plans(t.Context(), "mem:/old", from, restore.Options{})
 		if err != nil || len(plans) != 2 {
 			t.Fatal(plans, err)
 		}
@@ -110,7 +110,7 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 			if (p.Plan == nil) != (p.Name == "gone") {
 				t.Errorf("%+v", p)
 			}
-			if _, err := s.Restore.Topic(t.Context(), "mem:/old", from, p.UID, restore.Wanted{}); (err == nil) != (p.Plan != nil) {
+			if _, err := s.Restore.Topic(t.Context(), "mem:/old", from, p.UID, restore.Options{}); (err == nil) != (p.Plan != nil) {
 				t.Errorf("%s: %v", p.Name, err)
 			}
 		}
@@ -121,10 +121,10 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 		if writes(w.store) != before {
 			t.Error("the source was written to")
 		}
-		if _, err := s.Restore.Topic(t.Context(), "mem:/old", from, topic.UID, restore.Wanted{}); !errors.Is(err, storage.ErrConflict) && !errors.Is(err, storage.ErrTopicExists) {
+		if _, err := s.Restore.Topic(t.Context(), "mem:/old", from, topic.UID, restore.Options{}); !errors.Is(err, storage.ErrConflict) && !errors.Is(err, storage.ErrTopicExists) {
 			t.Errorf("restored twice: %v", err)
 		}
-		copied, err := s.Restore.Topic(t.Context(), "mem:/old", from, topic.UID, restore.Wanted{As: "orders2"})
+		copied, err := s.Restore.Topic(t.Context(), "mem:/old", from, topic.UID, restore.Options{As: "orders2"})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -180,7 +180,7 @@ func TestRestoreOfADamagedBucket(t *testing.T) {
 		n.cluster, n.others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.store}
 		n.startAll()
 		s := n.brokers[brokerB].service
-		r, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Wanted{})
+		r, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Options{})
 		if err != nil || r.Note == "" || r.Plan.Segments != 2 {
 			t.Fatalf("%+v, %v", r, err)
 		}
@@ -192,7 +192,7 @@ func TestRestoreOfADamagedBucket(t *testing.T) {
 			t.Errorf("%+v, %+v", back.Segment(bad.ID).Object, back.Segment(good.ID).Object)
 		}
 		// Of what is restored once more from there, everybody is told that it once ended here.
-		m := manifests.Of(n.cluster, back)
+		m := manifests.FromTopic(n.cluster, back)
 		if !m.Ranges[0].Restored || m.Ranges[1].Restored {
 			t.Errorf("%+v", m.Ranges)
 		}
@@ -200,7 +200,7 @@ func TestRestoreOfADamagedBucket(t *testing.T) {
 }
 
 // This covers objects found by listing as well as those in a manifest.
-func TestRottedFootersComeBack(t *testing.T) {
+func TestRestoreToleratesCorruptFooters(t *testing.T) {
 	inv.Covers(t, "INV-R3")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -226,7 +226,7 @@ func TestRottedFootersComeBack(t *testing.T) {
 		n.cluster, n.others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.store}
 		n.startAll()
 		s := n.brokers[brokerB].service
-		r, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Wanted{})
+		r, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Options{})
 		if err != nil || r.Plan.Segments != 2 || len(r.Plan.Holes) != 0 {
 			t.Fatalf("%+v, %v", r.Plan, err)
 		}
@@ -240,7 +240,7 @@ func TestRottedFootersComeBack(t *testing.T) {
 }
 
 // Long-expired data gets a full retention period, also on a second restore.
-func TestRestoredLate(t *testing.T) {
+func TestRestoreRestartsRetention(t *testing.T) {
 	inv.Covers(t, "INV-T5")
 	bubble(t, func(t *testing.T, w *world) {
 		hour := tiering.Max(time.Hour)
@@ -264,18 +264,18 @@ func TestRestoredLate(t *testing.T) {
 			defer n.killAll()
 			n.startAll()
 			s := n.brokers[brokerA].service
-			plans, err := s.Restore.Plans(t.Context(), "mem:/old", source, restore.Wanted{})
+			plans, err := s.Restore.Plans(t.Context(), "mem:/old", source, restore.Options{})
 			if err != nil || len(plans) != 1 || plans[0].Kept != "for 1h0m0s after the restore" {
 				t.Fatalf("%+v, %v", plans, err)
 			}
-			if _, err := s.Restore.Topic(t.Context(), "mem:/old", source, topic.UID, restore.Wanted{}); !errors.Is(err, storage.ErrUnavailable) {
+			if _, err := s.Restore.Topic(t.Context(), "mem:/old", source, topic.UID, restore.Options{}); !errors.Is(err, storage.ErrUnavailable) {
 				t.Errorf("retention begins by a wrong clock: %v", err)
 			}
 			n.do(func() { n.clock = "" })
 			if _, err := s.Restore.Policies(t.Context(), "mem:/old", source); err != nil {
 				t.Fatal(err)
 			}
-			if _, err := s.Restore.Topic(t.Context(), "mem:/old", source, topic.UID, restore.Wanted{}); err != nil {
+			if _, err := s.Restore.Topic(t.Context(), "mem:/old", source, topic.UID, restore.Options{}); err != nil {
 				t.Fatal(err)
 			}
 			if err := s.Restore.Adopt(t.Context(), "orders", nil); err != nil {
@@ -330,7 +330,7 @@ func TestRestoreWithoutAnotherBucket(t *testing.T) {
 		n.startAll()
 		away.Inject(memstore.Fault{Kind: memstore.HangBefore})
 		s, before := n.brokers[brokerB].service, away.Calls(memstore.Head)
-		plans, err := s.Restore.Plans(t.Context(), "mem:/old", cluster, restore.Wanted{})
+		plans, err := s.Restore.Plans(t.Context(), "mem:/old", cluster, restore.Options{})
 		if err != nil || len(plans) != 2 {
 			t.Fatalf("%+v, %v", plans, err)
 		}
@@ -339,13 +339,13 @@ func TestRestoreWithoutAnotherBucket(t *testing.T) {
 				t.Errorf("%+v", p)
 			}
 		}
-		if _, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, moved.UID, restore.Wanted{}); !errors.Is(err, storage.ErrUnavailable) {
+		if _, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, moved.UID, restore.Options{}); !errors.Is(err, storage.ErrUnavailable) {
 			t.Errorf("restored at once: %v", err)
 		}
-		if one, err := s.Restore.Plans(t.Context(), "mem:/old", cluster, restore.Wanted{Topic: "whole"}); err != nil || len(one) != 1 || one[0].Plan == nil {
+		if one, err := s.Restore.Plans(t.Context(), "mem:/old", cluster, restore.Options{Topic: "whole"}); err != nil || len(one) != 1 || one[0].Plan == nil {
 			t.Errorf("%+v, %v", one, err)
 		}
-		r, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, moved.UID, restore.Wanted{WithoutUnreachable: true})
+		r, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, moved.UID, restore.Options{WithoutUnreachable: true})
 		if err != nil || r.Plan.Segments != 1 || len(r.Plan.Holes) != 20 || !strings.Contains(r.Plan.Holes[0].Why, url) {
 			t.Fatalf("%+v, %v", r.Plan, err)
 		}
@@ -354,7 +354,7 @@ func TestRestoreWithoutAnotherBucket(t *testing.T) {
 		}
 		var after storage.TopicUID
 		for i, want := range plans {
-			page, err := s.Restore.Plans(t.Context(), "mem:/old", cluster, restore.Wanted{After: after, Most: 1})
+			page, err := s.Restore.Plans(t.Context(), "mem:/old", cluster, restore.Options{After: after, Limit: 1})
 			if err != nil || len(page) != 1 || page[0].UID != want.UID {
 				t.Fatalf("page %d: %+v, %v", i, page, err)
 			}

@@ -56,7 +56,7 @@ func TestSourcesAreClosed(t *testing.T) {
 		if now := open(); now != before {
 			t.Errorf("%d buckets are open, %d were", now, before)
 		}
-		if _, err := s.Restore.Topic(t.Context(), "mem:/old1", cluster, topic.UID, restore.Wanted{}); err != nil {
+		if _, err := s.Restore.Topic(t.Context(), "mem:/old1", cluster, topic.UID, restore.Options{}); err != nil {
 			t.Fatal(err)
 		}
 		if err := s.Buckets.CloseSource(t.Context(), "mem:/old1"); err != nil || open() != before+1 {

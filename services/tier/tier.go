@@ -48,8 +48,8 @@ type Config struct {
 	Cluster storage.ClusterID
 	// Bucket is the URL of the default bucket. If empty, only topics whose policy names a bucket are tiered.
 	Bucket string
-	// PassingAddress is set if the broker's RPC address changes on restart and must not be published.
-	PassingAddress bool
+	// EphemeralAddress is set if the broker's RPC address changes on restart and must not be published.
+	EphemeralAddress bool
 	// ProducerExpiry is how long a range's latest sealed segment stays local, because producer sequences are recovered from it. Default 1 h.
 	ProducerExpiry time.Duration
 	// Grace is how long objects are kept after they are marked for deletion. Default 24 h.
@@ -134,28 +134,28 @@ func New(cfg Config, deps Deps) *Service {
 	cp, log := deps.ControlPlane, deps.Logger
 	s := &Service{cfg: cfg, deps: deps, log: log}
 	s.Topics = &topics.View{
-		ControlPlane: cp, Self: cfg.Self, Bucket: cfg.Bucket, ProducerExpiry: cfg.ProducerExpiry, PolicyOf: deps.Policy, Clock: deps.Clock, Gone: deps.Gone,
+		ControlPlane: cp, Self: cfg.Self, Bucket: cfg.Bucket, ProducerExpiry: cfg.ProducerExpiry, PolicyOf: deps.Policy, ClockFault: deps.Clock, IsDown: deps.Gone,
 	}
 	s.Buckets = buckets.New(cfg.Cluster, buckets.Deps{
 		Topics: s.Topics, ControlPlane: cp, Open: deps.Open, Examine: deps.Examine, Observe: deps.Observe, Logger: log,
-		Rotted:  func(o coldread.Object) { s.Audit.Rotted(o) },
-		Suspect: func(ctx context.Context, seg *metadata.Segment, err error) { s.Audit.Suspect(ctx, seg, err) },
+		OnCorruptFooter: func(o coldread.Object) { s.Audit.ScheduleRewrite(o) },
+		OnReadError:     func(ctx context.Context, seg *metadata.Segment, err error) { s.Audit.HandleReadError(ctx, seg, err) },
 	})
 	s.Sweep = sweep.New(sweep.Config{Every: cfg.SweepEvery, Grace: cfg.Grace}, sweep.Deps{Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, Disk: deps.Disk, Logger: log})
-	s.Manifests = manifests.New(manifests.Config{PassingAddress: cfg.PassingAddress, Again: cfg.ScrubEvery}, manifests.Deps{
-		Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, Told: s.Sweep.RemoveDeleted, Logger: log,
+	s.Manifests = manifests.New(manifests.Config{EphemeralAddress: cfg.EphemeralAddress, RewriteEvery: cfg.ScrubEvery}, manifests.Deps{
+		Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, OnSynced: s.Sweep.RemoveDeleted, Logger: log,
 	})
-	s.Upload = upload.New(upload.Deps{Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, Disk: deps.Disk, Explain: s.Manifests.Explain, Logger: log})
+	s.Upload = upload.New(upload.Deps{Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, Disk: deps.Disk, EnsureManifest: s.Manifests.EnsureManifest, Logger: log})
 	s.Audit = audit.New(cfg.ScrubEvery, audit.Deps{
 		Topics: s.Topics, Buckets: s.Buckets, Upload: s.Upload, ControlPlane: cp, Check: deps.Disk.Check, SeeObject: deps.SeeObject, Logger: log,
 	})
-	s.Retention = retention.New(retention.Deps{Topics: s.Topics, ControlPlane: cp, Spares: s.Audit.Spares, Room: deps.Disk.Room, Logger: log})
+	s.Retention = retention.New(retention.Deps{Topics: s.Topics, ControlPlane: cp, CheckEvictable: s.Audit.CheckEvictable, BytesToFree: deps.Disk.Room, Logger: log})
 	s.Restore = restore.New(restore.Deps{Topics: s.Topics, Buckets: s.Buckets, Upload: s.Upload, ControlPlane: cp, Logger: log})
 	return s
 }
 
-// stopMost limits the wait for calls that cannot be canceled, such as on a hung network mount.
-const stopMost = 5 * time.Second
+// shutdownTimeout limits the wait for calls that cannot be canceled, such as on a hung network mount.
+const shutdownTimeout = 5 * time.Second
 
 // Run runs the jobs until ctx is done, then closes the buckets. It abandons hung calls after shutdownTimeout.
 func (s *Service) Run(ctx context.Context) {
@@ -172,7 +172,7 @@ func (s *Service) Run(ctx context.Context) {
 	<-ctx.Done()
 	select {
 	case <-ended:
-	case <-time.After(stopMost):
+	case <-time.After(shutdownTimeout):
 		s.log.WarnContext(ctx, "a bucket is not responding; shutting down without waiting for it")
 	}
 }

@@ -58,7 +58,7 @@ func TestEverySegmentReachesTheBucketOnce(t *testing.T) {
 				for range 12 {
 					rng.Shuffle(3, func(i, k int) { all[i], all[k] = all[k], all[i] })
 					w.seal(topic, rng.IntN(2), 1+rng.IntN(4), all...)
-					w.store.Inject(memstore.Fault{Kind: faults[rng.IntN(len(faults))], Op: memstore.Put, Prefix: tiering.Segments(cluster), Times: 1 + rng.IntN(8)}) // more often than a request is repeated
+					w.store.Inject(memstore.Fault{Kind: faults[rng.IntN(len(faults))], Op: memstore.Put, Prefix: tiering.SegmentPrefix(cluster), Times: 1 + rng.IntN(8)}) // more often than a request is repeated
 					b := w.brokers[all[rng.IntN(3)]]
 					pass(time.Duration(rng.IntN(5000)) * time.Millisecond)
 					if b.kill(); rng.IntN(2) == 0 {
@@ -115,7 +115,7 @@ func TestUploadsFollowEachOther(t *testing.T) {
 }
 
 // The latest segment also stays local for producer deduplication.
-func TestCopiesGoOnlyBehindTheirObject(t *testing.T) {
+func TestEvictionRequiresRecordedObject(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	bubble(t, func(t *testing.T, w *world) {
 		w.policy.LocalAge = tiering.Max(time.Duration(0))
@@ -143,7 +143,7 @@ func TestCopiesGoOnlyBehindTheirObject(t *testing.T) {
 }
 
 // The order is start offset, replicas, object, metadata. Nothing is deleted while the clock is untrusted.
-func TestRetentionRemovesWhatItCondemns(t *testing.T) {
+func TestRetentionDeletesInOrder(t *testing.T) {
 	inv.Covers(t, "INV-T5", "INV-T12", "INV-R8")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -179,7 +179,7 @@ func TestRetentionRemovesWhatItCondemns(t *testing.T) {
 }
 
 // Segments sealed with a clock a year ahead or behind are uploaded and retained normally.
-func TestWrongTimesAreMadeGood(t *testing.T) {
+func TestSkewedSealTimesAreCorrected(t *testing.T) {
 	inv.Covers(t, "INV-T12", "INV-T9")
 	const year = 365 * 24 * time.Hour
 	bubble(t, func(t *testing.T, w *world) {
@@ -208,7 +208,7 @@ func TestWrongTimesAreMadeGood(t *testing.T) {
 		w.seal(topic, 0, 2, brokerA)
 		before := storage.Time(time.Now().Add(w.ahead + time.Hour).UnixNano())
 		for range 2 { // the first answer was lost
-			if err := w.brokers[brokerA].service.Retention.Jumped(t.Context(), before, year); err != nil {
+			if err := w.brokers[brokerA].service.Retention.CorrectClockJump(t.Context(), before, year); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -241,8 +241,8 @@ func TestFlush(t *testing.T) {
 		w.seal(topic, 0, 2, brokerA)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		var told Left
-		err := w.brokers[brokerB].service.Flush(ctx, "orders", func(l Left) { told = l })
+		var told FlushProgress
+		err := w.brokers[brokerB].service.Flush(ctx, "orders", func(l FlushProgress) { told = l })
 		if !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), "1 sealed segments") || told.Segments != 1 {
 			t.Errorf("%v, told %+v", err, told)
 		}
@@ -253,7 +253,7 @@ func TestFlush(t *testing.T) {
 		w.seal(topic, 0, 2, brokerA) // meanwhile
 		for cursor, want := range map[string]int{early.Cursor: 1, "": 2} {
 			short, cancel := context.WithTimeout(t.Context(), time.Minute)
-			err := w.brokers[brokerB].service.FlushTo(short, "orders", cursor, func(l Left) { told = l })
+			err := w.brokers[brokerB].service.FlushTo(short, "orders", cursor, func(l FlushProgress) { told = l })
 			cancel()
 			if !errors.Is(err, storage.ErrUnavailable) || told.Segments != want {
 				t.Errorf("to %q: %v, told %+v, want %d segments", cursor, err, told, want)
@@ -270,7 +270,7 @@ func TestFlush(t *testing.T) {
 }
 
 // The object is replaced, under a new key, only if a valid replica exists.
-func TestBadObjectIsMadeAnew(t *testing.T) {
+func TestCorruptObjectIsReuploaded(t *testing.T) {
 	inv.Covers(t, "INV-T10")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -301,7 +301,7 @@ func TestBadObjectIsMadeAnew(t *testing.T) {
 }
 
 // Without a replica, the loss is reported and the metadata is kept.
-func TestMissingObjectIsMadeAnew(t *testing.T) {
+func TestMissingObjectIsReuploaded(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T9")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -328,7 +328,7 @@ func TestMissingObjectIsMadeAnew(t *testing.T) {
 }
 
 // The object stays readable and is rewritten without a replica. A corrupt batch prevents the rewrite but affects only that batch.
-func TestRottedFooterIsMadeAnew(t *testing.T) {
+func TestCorruptFooterIsRewritten(t *testing.T) {
 	inv.Covers(t, "INV-R3", "INV-T3")
 	for _, reads := range []bool{true, false} {
 		t.Run(fmt.Sprint("read ", reads), func(t *testing.T) {
@@ -376,7 +376,7 @@ func TestRottedFooterIsMadeAnew(t *testing.T) {
 }
 
 // Segments without an object are never evicted.
-func TestDiskGetsRoom(t *testing.T) {
+func TestDiskPressureEvictsOldestFirst(t *testing.T) {
 	inv.Covers(t, "INV-R7", "INV-T2")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -397,7 +397,7 @@ func TestDiskGetsRoom(t *testing.T) {
 }
 
 // The unreachable bucket is contacted only once.
-func TestDeadBucketKeepsNoDiskFull(t *testing.T) {
+func TestUnreachableBucketDoesNotBlockEviction(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
 		for range 3 {
@@ -424,7 +424,7 @@ func TestDeadBucketKeepsNoDiskFull(t *testing.T) {
 	})
 }
 
-func TestSweepTellsWhatNobodyKnows(t *testing.T) {
+func TestSweepReportsAndKeepsUnknownObjects(t *testing.T) {
 	inv.Covers(t, "INV-R8", "INV-T3")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -432,7 +432,7 @@ func TestSweepTellsWhatNobodyKnows(t *testing.T) {
 		w.startAll()
 		w.await("all in the bucket", w.tiered)
 		unknown := tiering.Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{99}}}, Attempt: 1}.Key(cluster)
-		strange := tiering.Segments(cluster) + "notes.txt"
+		strange := tiering.SegmentPrefix(cluster) + "notes.txt"
 		stale := tiering.Name{Segment: seg.ID, Attempt: 1}.Key(cluster)
 		for _, key := range []string{unknown, strange} {
 			if _, err := w.store.Put(t.Context(), key, objectstore.ContentOf([]byte("x")), objectstore.PutOptions{}); err != nil {
@@ -440,7 +440,7 @@ func TestSweepTellsWhatNobodyKnows(t *testing.T) {
 			}
 		}
 		pass(2 * time.Hour)
-		got, err := w.brokers[brokerA].service.Sweep.Buckets(t.Context(), false)
+		got, err := w.brokers[brokerA].service.Sweep.SweepBuckets(t.Context(), false)
 		if err != nil || len(got) != 1 || got[0].Unknown.Count != 1 || got[0].Strange.Count != 1 || got[0].Live.Count != 1 || got[0].Removed.Count != 0 {
 			t.Errorf("%+v, %v", got, err)
 		}
@@ -448,20 +448,20 @@ func TestSweepTellsWhatNobodyKnows(t *testing.T) {
 			t.Error("something is gone")
 		}
 		w.must(&metadata.DeleteTopic{Name: "orders", Nonce: w.nonce(), Time: storage.Time(time.Now().UnixNano())})
-		if got, err := w.brokers[brokerA].service.Sweep.Buckets(t.Context(), false); err != nil || got[0].Waiting.Count != 1 || w.object(stale) == nil {
+		if got, err := w.brokers[brokerA].service.Sweep.SweepBuckets(t.Context(), false); err != nil || got[0].Waiting.Count != 1 || w.object(stale) == nil {
 			t.Errorf("within the grace: %+v, %v", got, err)
 		}
 		pass(time.Hour)
-		if got, err := w.brokers[brokerA].service.Sweep.Buckets(t.Context(), true); err != nil || got[0].Removed.Count != 2 || w.object(stale) == nil {
+		if got, err := w.brokers[brokerA].service.Sweep.SweepBuckets(t.Context(), true); err != nil || got[0].Removed.Count != 2 || w.object(stale) == nil {
 			t.Errorf("a dry run: %+v, %v", got, err)
 		}
-		if _, err := w.brokers[brokerA].service.Sweep.Buckets(t.Context(), false); err != nil || w.object(stale) != nil {
+		if _, err := w.brokers[brokerA].service.Sweep.SweepBuckets(t.Context(), false); err != nil || w.object(stale) != nil {
 			t.Errorf("the object of a deleted topic is still there: %v", err)
 		}
 	})
 }
 
-func TestPreviewSeesBehindTheUploads(t *testing.T) {
+func TestPreviewIncludesEvictionsAfterUploads(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
 		old := w.seal(topic, 0, 2, brokerA)
@@ -487,12 +487,12 @@ func TestPreviewSeesBehindTheUploads(t *testing.T) {
 }
 
 // Unchanged topics are replanned without waiting for the next full scan.
-func TestPolicyChangeIsSeenAtOnce(t *testing.T) {
+func TestPolicyChangeAppliesImmediately(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		w.policy.Tiering = false
 		w.seal(w.topic("orders", 1), 0, 2, brokerA)
 		w.startAll()
-		pass(topics.FullEvery + 5*time.Second)
+		pass(topics.FullScanInterval + 5*time.Second)
 		if w.tiered() {
 			t.Fatal("uploaded although tiering is off")
 		}
@@ -529,7 +529,7 @@ func TestPauseAndResume(t *testing.T) {
 }
 
 // The old object serves the records before the loss until the repaired replica is uploaded.
-func TestWhatIsLeftOfALossIsServed(t *testing.T) {
+func TestPartlyLostSegmentIsServed(t *testing.T) {
 	inv.Covers(t, "INV-R13", "INV-T9")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -576,7 +576,7 @@ func TestWhatIsLeftOfALossIsServed(t *testing.T) {
 }
 
 // A broker that sees a different bucket under the same URL keeps its replicas.
-func TestCopyGoesOnlyWhereItsObjectIsSeen(t *testing.T) {
+func TestEvictionRequiresVisibleObject(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	bubble(t, func(t *testing.T, w *world) {
 		w.scrubs = time.Hour
@@ -598,7 +598,7 @@ func TestCopyGoesOnlyWhereItsObjectIsSeen(t *testing.T) {
 }
 
 // A missing directory that should hold objects indicates an unmounted volume.
-func TestNoNewBucketInThePlaceOfOneInUse(t *testing.T) {
+func TestMissingBucketInUseIsNotRecreated(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -632,7 +632,7 @@ func TestDeletedTopicLeavesNothing(t *testing.T) {
 		}
 		at := storage.Time(time.Now().UnixNano())
 		w.must(&metadata.DeleteTopic{Name: "orders", Nonce: w.nonce(), Time: at})
-		if err := w.brokers[brokerA].service.Manifests.Farewell(t.Context(), w.record(topic.UID)); err != nil {
+		if err := w.brokers[brokerA].service.Manifests.WriteTombstone(t.Context(), w.record(topic.UID)); err != nil {
 			t.Fatal(err)
 		}
 		w.must(&metadata.ForgetTopic{Name: "orders", UID: topic.UID})
@@ -658,7 +658,7 @@ func TestDeletedTopicLeavesNothing(t *testing.T) {
 	})
 }
 
-func TestOldestCountsRecords(t *testing.T) {
+func TestOldestAgeIgnoresEmptySegments(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
 		r := w.record(topic.UID).Owners()[0]

@@ -11,10 +11,10 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-func TestDeletedTopicHoldsUpNoOther(t *testing.T) {
+func TestDeletedTopicDoesNotBlockUploads(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		gone, other := w.topic("gone", 1), w.topic("other", 1)
-		w.store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put, Prefix: tiering.Segments(cluster)})
+		w.store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put, Prefix: tiering.SegmentPrefix(cluster)})
 		for range 3 {
 			w.seal(gone, 0, 1, brokerA)
 		}
@@ -33,7 +33,7 @@ func TestDeletedTopicHoldsUpNoOther(t *testing.T) {
 }
 
 // Corrupt replicas are not blamed on the bucket, are logged rarely, and are uploaded once repaired.
-func TestRottenCopiesHoldUpNoOther(t *testing.T) {
+func TestCorruptReplicasDoNotBlockUploads(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		log, a := w.listen(), w.brokers[brokerA]
 		bad, other := w.topic("bad", 1), w.topic("other", 1)

@@ -154,7 +154,7 @@ func (b *broker) start() {
 			if mounted != nil {
 				store = mounted
 			}
-			return opened{retry.Wrap(store, retry.Config{Silence: 5 * time.Second}), func() bool { return b.mounted.Load() != mounted }, func(op string) { b.hang(url, op) }}, nil
+			return opened{retry.Wrap(store, retry.Config{IdleTimeout: 5 * time.Second}), func() bool { return b.mounted.Load() != mounted }, func(op string) { b.hang(url, op) }}, nil
 		},
 		Examine: b.examine, Logger: cmp.Or(b.log, slog.New(slog.DiscardHandler)),
 	})
@@ -450,7 +450,7 @@ func (w *world) ImportTopic(_ context.Context, t *metadata.Topic, ranges []*meta
 
 func (w *world) Condemned(n metadata.Name) (string, storage.Time) { return w.view().Condemned(n) }
 
-func (b *broker) OpenCopy(id storage.SegmentID) (io.ReaderAt, int64, func(), error) {
+func (b *broker) OpenSealed(id storage.SegmentID) (io.ReaderAt, int64, func(), error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	file, ok := b.disk[id]
@@ -530,7 +530,7 @@ func (w *world) audit(alone bool) {
 			}
 		}
 	}
-	page, err := w.store.List(w.t.Context(), tiering.Segments(cluster), "", 0)
+	page, err := w.store.List(w.t.Context(), tiering.SegmentPrefix(cluster), "", 0)
 	if err != nil || page.More {
 		w.t.Fatal(err, page.More)
 	}

@@ -257,11 +257,11 @@ func Stamp(b []byte, base storage.Offset, appendTime storage.Time, covered stora
 	le.PutUint32(b[offPrefix:], covered.Prefix)
 	le.PutUint64(b[offBase:], uint64(base))
 	le.PutUint64(b[offAppendTime:], uint64(appendTime))
-	sealHeader(b)
+	writeHeaderCRC(b)
 }
 
-// put writes all fields of h to b, except the header CRC.
-func (h *Header) put(b []byte) {
+// encode writes all fields of h to b, except the header CRC.
+func (h *Header) encode(b []byte) {
 	b = b[:HeaderSize]
 	le := binary.LittleEndian
 	le.PutUint32(b[offMagic:], Magic)
@@ -292,11 +292,11 @@ func Lost(base storage.Offset, records uint32, appended storage.Time, size int) 
 	if err := h.check(); err != nil {
 		panic(err)
 	}
-	h.put(b)
-	sealHeader(b)
+	h.encode(b)
+	writeHeaderCRC(b)
 	return b
 }
 
-func sealHeader(b []byte) {
+func writeHeaderCRC(b []byte) {
 	binary.LittleEndian.PutUint32(b[offHeaderCRC:], crc32.Checksum(b[:offHeaderCRC], castagnoli))
 }

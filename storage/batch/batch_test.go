@@ -87,7 +87,7 @@ func sample(n int) []Record {
 func resum(b []byte) []byte {
 	if len(b) >= HeaderSize {
 		binary.LittleEndian.PutUint32(b[offPayloadCRC:], crc32.Checksum(b[HeaderSize:], castagnoli))
-		sealHeader(b)
+		writeHeaderCRC(b)
 	}
 	return b
 }
@@ -140,8 +140,8 @@ func TestRoundTrip(t *testing.T) {
 			rt.Fatal("encoding what was decoded gives other bytes")
 		}
 		var put [HeaderSize]byte
-		h.put(put[:])
-		sealHeader(put[:])
+		h.encode(put[:])
+		writeHeaderCRC(put[:])
 		if !bytes.Equal(put[:], b[:HeaderSize]) {
 			rt.Fatal("a parsed header is not written back as it was")
 		}
@@ -184,7 +184,7 @@ func TestStampDoesNotHideDamage(t *testing.T) {
 	}
 }
 
-func TestEveryFlippedBitIsSeen(t *testing.T) {
+func TestVerifyDetectsEveryBitFlip(t *testing.T) {
 	for _, codec := range codecs {
 		b := build(t, sample(4), Options{Codec: codec})
 		for i := range b {
@@ -207,7 +207,7 @@ func TestEveryFlippedBitIsSeen(t *testing.T) {
 	}
 }
 
-func TestZeroBytesAreNoBatch(t *testing.T) {
+func TestZeroBytesAreRejected(t *testing.T) {
 	for _, n := range []int{0, 1, HeaderSize, 4096} {
 		if _, err := ParseHeader(make([]byte, n)); !errors.Is(err, storage.ErrCorrupt) {
 			t.Errorf("%d zero bytes: %v", n, err)
@@ -245,7 +245,7 @@ func TestHeaderRules(t *testing.T) {
 	for name, tt := range tests {
 		b := build(t, sample(3), Options{})
 		tt.edit(b)
-		sealHeader(b)
+		writeHeaderCRC(b)
 		if _, err := ParseHeader(b); !errors.Is(err, tt.want) {
 			t.Errorf("%s: %v, want %v", name, err, tt.want)
 		}
@@ -264,7 +264,7 @@ func TestEmptyBatchIsRefused(t *testing.T) {
 	}
 	b := build(t, sample(1), Options{})
 	binary.LittleEndian.PutUint32(b[offRecords:], 0)
-	sealHeader(b)
+	writeHeaderCRC(b)
 	if _, err := ParseHeader(b); !errors.Is(err, storage.ErrInvalid) {
 		t.Errorf("header with count 0: %v", err)
 	}

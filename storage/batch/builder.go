@@ -97,7 +97,7 @@ func (b *Builder) Build(dst []byte, o Options) ([]byte, error) {
 		return dst, fmt.Errorf("build batch: %w", err)
 	}
 	at := len(dst)
-	dst = slices.Grow(dst, HeaderSize+compressRoom(len(b.plain), h.Codec))[:at+HeaderSize]
+	dst = slices.Grow(dst, HeaderSize+maxCompressedSize(len(b.plain), h.Codec))[:at+HeaderSize]
 	var ok bool
 	if dst, ok = compress(dst, b.plain, h.Codec); !ok {
 		h.Codec = CodecNone
@@ -106,7 +106,7 @@ func (b *Builder) Build(dst []byte, o Options) ([]byte, error) {
 	payload := dst[at+HeaderSize:]
 	h.PayloadBytes = uint32(len(payload))
 	h.PayloadCRC = crc32.Checksum(payload, castagnoli)
-	h.put(dst[at:])
-	sealHeader(dst[at : at+HeaderSize])
+	h.encode(dst[at:])
+	writeHeaderCRC(dst[at : at+HeaderSize])
 	return dst, nil
 }

@@ -35,8 +35,8 @@ var (
 	}}
 )
 
-// compressRoom returns the worst-case compressed size of n bytes, so that the caller allocates once.
-func compressRoom(n int, codec Codec) int {
+// maxCompressedSize returns the worst-case compressed size of n bytes, so that the caller allocates once.
+func maxCompressedSize(n int, codec Codec) int {
 	switch codec {
 	case CodecS2:
 		return s2.MaxEncodedLen(n)
@@ -51,12 +51,12 @@ func compress(dst, plain []byte, codec Codec) (_ []byte, ok bool) {
 	at := len(dst)
 	switch codec {
 	case CodecS2:
-		dst = slices.Grow(dst, compressRoom(len(plain), codec))
+		dst = slices.Grow(dst, maxCompressedSize(len(plain), codec))
 		out := s2.Encode(dst[at:cap(dst)], plain)
 		dst = dst[:at+len(out)] // s2 wrote into dst: the room was enough
 	case CodecZstd:
 		e := zstdEncoders.Get().(*zstd.Encoder)
-		dst = e.EncodeAll(plain, slices.Grow(dst, compressRoom(len(plain), codec)))
+		dst = e.EncodeAll(plain, slices.Grow(dst, maxCompressedSize(len(plain), codec)))
 		zstdEncoders.Put(e)
 	default:
 		return dst, false

@@ -9,7 +9,7 @@ import (
 // Decoder reads the records of one batch after another. The zero value is ready. Not safe for concurrent use.
 type Decoder struct {
 	buf  []byte // decompressed payload, reused
-	w    walker
+	w    recordReader
 	left uint32
 	err  error
 }
@@ -33,7 +33,7 @@ func (d *Decoder) Open(b []byte) (Header, error) {
 			return Header{}, d.fail(err)
 		}
 	}
-	d.w = walker{rest: plain, first: h.FirstTime, headers: d.w.headers, keep: true}
+	d.w = recordReader{rest: plain, first: h.FirstTime, headers: d.w.headers, keep: true}
 	d.left = h.Records
 	return h, nil
 }
@@ -55,7 +55,7 @@ func (d *Decoder) Next(r *Record) bool {
 		return false
 	}
 	if d.left--; d.left == 0 {
-		d.err = d.w.end() // the last record is valid; Err reports trailing bytes
+		d.err = d.w.checkEnd() // the last record is valid; Err reports trailing bytes
 	}
 	return true
 }
@@ -87,7 +87,7 @@ func Check(b []byte) (Header, error) {
 
 func checkRecords(h Header, plain []byte) error {
 	var r Record
-	w := walker{rest: plain, first: h.FirstTime}
+	w := recordReader{rest: plain, first: h.FirstTime}
 	low, high := ^storage.Position(0), storage.Position(0)
 	latest := h.FirstTime
 	free := false // has records whose position only the builder knew
@@ -109,7 +109,7 @@ func checkRecords(h Header, plain []byte) error {
 		}
 		low, high = min(low, p), max(high, p)
 	}
-	if err := w.end(); err != nil {
+	if err := w.checkEnd(); err != nil {
 		return err
 	}
 	if latest != h.MaxTime {

@@ -42,8 +42,8 @@ func FuzzHeader(f *testing.F) {
 			return
 		}
 		var again [HeaderSize]byte
-		h.put(again[:])
-		sealHeader(again[:])
+		h.encode(again[:])
+		writeHeaderCRC(again[:])
 		if !bytes.Equal(again[:], b[:HeaderSize]) {
 			t.Fatalf("%x is written back as %x", b[:HeaderSize], again)
 		}

@@ -144,7 +144,7 @@ func writeFixture(t *testing.T, name string, f fixture) {
 }
 
 // A lost batch is deterministic, occupies the lost offsets, and is rejected from producers.
-func TestLostIsFrozen(t *testing.T) {
+func TestLostBatchEncodingIsStable(t *testing.T) {
 	b := Lost(1<<33, 40_000, 1_800_000_000_000_000_000, HeaderSize+3)
 	text, err := os.ReadFile("testdata/lost.txt")
 	if *freeze && errors.Is(err, fs.ErrNotExist) {

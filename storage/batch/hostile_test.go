@@ -21,7 +21,7 @@ func forge(payload []byte, plain int, records uint32, codec Codec, edit func(h *
 		edit(&h)
 	}
 	b := append(make([]byte, HeaderSize), payload...)
-	h.put(b)
+	h.encode(b)
 	return resum(b)
 }
 
@@ -39,7 +39,7 @@ func everyWay(t *testing.T, name string, b []byte, want error) {
 	}
 }
 
-func TestHostileRecords(t *testing.T) {
+func TestMalformedRecordsAreRejected(t *testing.T) {
 	rec := func(parts ...any) []byte {
 		var b []byte
 		for _, p := range parts {
@@ -85,7 +85,7 @@ func TestHostileRecords(t *testing.T) {
 }
 
 // Consumers tolerate a header that contradicts its records, but appends must not.
-func TestHeaderLies(t *testing.T) {
+func TestCheckRejectsInconsistentHeader(t *testing.T) {
 	keyed := Record{Key: []byte("k"), Value: []byte("v"), Time: 50}
 	p := storage.PositionOfKey([]byte("k"))
 	payload := appendRecord(appendRecord(nil, &keyed, 50), &keyed, 50)
@@ -180,7 +180,7 @@ func allocated(f func()) uint64 {
 	return after.TotalAlloc - before.TotalAlloc
 }
 
-func TestBombsAreBounded(t *testing.T) {
+func TestDecompressionMemoryIsBounded(t *testing.T) {
 	const plain = 1 << 20
 	for name, payload := range bombs(t) {
 		codec := CodecZstd

@@ -9,14 +9,14 @@ import (
 
 // Identities generates IDs for the records of a batch, unique within the topic. An ID is stable across reads, and duplicates from producer retries share it, even if the batch was split differently. Without a producer ID, it derives from the record's location and append time.
 type Identities struct {
-	header *Header
-	passed uint64
-	same   map[storage.Position]uint64 // records so far at a position
+	header          *Header
+	recordsSeen     uint64
+	countByPosition map[storage.Position]uint64 // records so far at a position
 }
 
 // NewIdentities begins at the first record of a stamped batch.
 func NewIdentities(h *Header) *Identities {
-	return &Identities{header: h, same: map[storage.Position]uint64{}}
+	return &Identities{header: h, countByPosition: map[storage.Position]uint64{}}
 }
 
 // Next returns the ID of r. It must be called for every record of the batch, in order.
@@ -25,8 +25,8 @@ func (n *Identities) Next(r *Record) string {
 	if h.Producer.IsZero() { // these IDs are always shorter, so the two forms cannot collide
 		id = binary.BigEndian.AppendUint64(id, uint64(h.AppendTime))
 		id = append(binary.AppendUvarint(id, uint64(h.Slice.Prefix)), h.Slice.Depth)
-		id = binary.AppendUvarint(id, uint64(h.Base)+n.passed)
-		n.passed++
+		id = binary.AppendUvarint(id, uint64(h.Base)+n.recordsSeen)
+		n.recordsSeen++
 		return base64.RawURLEncoding.EncodeToString(id)
 	}
 	// The record's index is not stable, because a retried batch may be split differently. Records with the same position always stay together.
@@ -38,7 +38,7 @@ func (n *Identities) Next(r *Record) string {
 	id = binary.BigEndian.AppendUint64(id, uint64(at))
 	id = binary.AppendUvarint(id, uint64(h.Epoch))
 	id = binary.AppendUvarint(id, h.Sequence)
-	id = binary.AppendUvarint(id, n.same[at])
-	n.same[at]++
+	id = binary.AppendUvarint(id, n.countByPosition[at])
+	n.countByPosition[at]++
 	return base64.RawURLEncoding.EncodeToString(id)
 }

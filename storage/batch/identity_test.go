@@ -9,7 +9,7 @@ import (
 )
 
 // A batch that is retried on different ranges keeps its record IDs, and they stay unique.
-func TestIdentitiesSurviveACut(t *testing.T) {
+func TestRecordIDsAreStableAcrossSplit(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		records := rapid.SliceOfN(rapid.Custom(genRecord), 1, 40).Draw(rt, "records")
 		o := genOptions(rt)

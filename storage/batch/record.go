@@ -114,8 +114,8 @@ func appendRecord(dst []byte, r *Record, first storage.Time) []byte {
 	return binary.AppendUvarint(dst, uint64(delta<<1)^uint64(delta>>63)) // zigzag
 }
 
-// walker iterates over the records of an uncompressed payload. The CRC has already matched, so its errors wrap storage.ErrInvalid or storage.ErrTooLarge.
-type walker struct {
+// recordReader iterates over the records of an uncompressed payload. The CRC has already matched, so its errors wrap storage.ErrInvalid or storage.ErrTooLarge.
+type recordReader struct {
 	rest  []byte
 	first storage.Time
 	// headers collects a record's headers; nil capacity is fine. Unless keep is set they are only checked.
@@ -124,7 +124,7 @@ type walker struct {
 }
 
 // next reads one record into r; its slices alias the payload, its headers also w.headers, which the next call overwrites.
-func (w *walker) next(r *Record) error {
+func (w *recordReader) next(r *Record) error {
 	if len(w.rest) == 0 {
 		return fmt.Errorf("batch payload ends before its last record: %w", storage.ErrInvalid)
 	}
@@ -136,18 +136,18 @@ func (w *walker) next(r *Record) error {
 	r.Key, r.Headers = nil, nil
 	var err error
 	if flags&flagKey != 0 {
-		if r.Key, err = w.bytes(); err != nil {
+		if r.Key, err = w.readBytes(); err != nil {
 			return err
 		}
 		if len(r.Key) > storage.MaxKeyBytes {
 			return storage.LimitKey.Exceeded(len(r.Key))
 		}
 	}
-	if r.Value, err = w.bytes(); err != nil {
+	if r.Value, err = w.readBytes(); err != nil {
 		return err
 	}
 	size := len(r.Key) + len(r.Value)
-	n, ok := w.uvarint()
+	n, ok := w.readUvarint()
 	if !ok {
 		return errVarint()
 	}
@@ -161,7 +161,7 @@ func (w *walker) next(r *Record) error {
 	if size > storage.MaxRecordBytes {
 		return checkRecordBytes(size)
 	}
-	z, ok := w.uvarint()
+	z, ok := w.readUvarint()
 	if !ok {
 		return errVarint()
 	}
@@ -169,20 +169,20 @@ func (w *walker) next(r *Record) error {
 	return nil
 }
 
-func (w *walker) readHeaders(r *Record, n uint64) (size int, err error) {
+func (w *recordReader) readHeaders(r *Record, n uint64) (size int, err error) {
 	if n > storage.MaxHeaders {
 		return 0, storage.LimitHeaders.Exceeded(int(min(n, math.MaxInt32)))
 	}
 	w.headers = w.headers[:0]
 	for range n {
 		var h RecordHeader
-		if h.Key, err = w.bytes(); err != nil {
+		if h.Key, err = w.readBytes(); err != nil {
 			return 0, err
 		}
 		if err = checkHeaderKey(h.Key); err != nil {
 			return 0, err
 		}
-		if h.Value, err = w.bytes(); err != nil {
+		if h.Value, err = w.readBytes(); err != nil {
 			return 0, err
 		}
 		size += len(h.Key) + len(h.Value)
@@ -196,9 +196,9 @@ func (w *walker) readHeaders(r *Record, n uint64) (size int, err error) {
 	return size, nil
 }
 
-// bytes reads a length and as many bytes. What it returns is never nil and has no spare capacity.
-func (w *walker) bytes() ([]byte, error) {
-	n, ok := w.uvarint()
+// readBytes reads a length and as many bytes. What it returns is never nil and has no spare capacity.
+func (w *recordReader) readBytes() ([]byte, error) {
+	n, ok := w.readUvarint()
 	if !ok {
 		return nil, errVarint()
 	}
@@ -210,8 +210,8 @@ func (w *walker) bytes() ([]byte, error) {
 	return b, nil
 }
 
-// uvarint reads a varint and takes only the shortest form of a number, so that one record has one encoding.
-func (w *walker) uvarint() (uint64, bool) {
+// readUvarint reads a varint and takes only the shortest form of a number, so that one record has one encoding.
+func (w *recordReader) readUvarint() (uint64, bool) {
 	if len(w.rest) > 0 && w.rest[0] < 0x80 {
 		v := uint64(w.rest[0])
 		w.rest = w.rest[1:]
@@ -229,8 +229,8 @@ func errVarint() error {
 	return fmt.Errorf("record: truncated or overlong varint: %w", storage.ErrInvalid)
 }
 
-// end rejects trailing bytes after the last record.
-func (w *walker) end() error {
+// checkEnd rejects trailing bytes after the last record.
+func (w *recordReader) checkEnd() error {
 	if len(w.rest) != 0 {
 		return fmt.Errorf("batch payload has %d bytes after its last record: %w", len(w.rest), storage.ErrInvalid)
 	}

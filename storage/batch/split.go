@@ -41,17 +41,17 @@ func Split(b []byte, into []storage.Slice) ([]Part, error) {
 	if err := checkRecords(h, plain); err != nil {
 		return nil, fmt.Errorf("split batch: %w", err)
 	}
-	return cut(&h, plain, into)
+	return splitRecords(&h, plain, into)
 }
 
-// cut distributes the records to one builder per slice.
-func cut(h *Header, plain []byte, into []storage.Slice) ([]Part, error) {
+// splitRecords distributes the records to one builder per slice.
+func splitRecords(h *Header, plain []byte, into []storage.Slice) ([]Part, error) {
 	type piece struct {
 		Builder
 		indexes []uint32
 	}
 	pieces := make([]*piece, len(into))
-	w := walker{rest: plain, first: h.FirstTime, keep: true}
+	w := recordReader{rest: plain, first: h.FirstTime, keep: true}
 	var r Record
 	for i := range h.Records {
 		if err := w.next(&r); err != nil {

@@ -79,7 +79,7 @@ func TestSplitKeepsEverything(t *testing.T) {
 	})
 }
 
-func TestSplitRefuses(t *testing.T) {
+func TestSplitRejectsInvalidInput(t *testing.T) {
 	b := build(t, sample(100), Options{})
 	low, high := storage.Slice{}.Halves()
 	for name, into := range map[string][]storage.Slice{

@@ -70,34 +70,34 @@ type Dir struct {
 // storage.ErrFolderRefused: in use, not empty and without a marker, of a newer format or level (also storage.ErrNewerFormat), or a marker
 // that does not verify. On error nothing but the lock file was changed.
 func Open(fs vfs.FS, rand io.Reader) (*Dir, error) {
-	marker, found, err := read(fs)
+	marker, found, err := loadMarker(fs)
 	if err != nil {
 		return nil, err
 	}
 	if !found {
-		if err := mustBeEmpty(fs); err != nil {
+		if err := checkEmpty(fs); err != nil {
 			return nil, err
 		}
 	}
 	lock, err := fs.Lock(lockName)
 	if errors.Is(err, vfs.ErrLocked) {
-		return nil, fmt.Errorf("%w: another broker is using it", storage.ErrFolderRefused)
+		return nil, fmt.Errorf("%w: another broker is using it", storage.ErrDataDirRefused)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: it cannot be locked: %w", storage.ErrFolderRefused, err)
+		return nil, fmt.Errorf("%w: it cannot be locked: %w", storage.ErrDataDirRefused, err)
 	}
 	d := &Dir{fs: fs, lock: lock}
-	if err := d.makeRoom(); err != nil {
+	if err := d.releaseSpareIfFull(); err != nil {
 		return nil, errors.Join(err, lock.Close())
 	}
 	if found {
 		// Reread under the lock: the previous holder may have changed the marker.
-		marker, found, err = read(fs)
+		marker, found, err = loadMarker(fs)
 	}
 	if err == nil && !found {
-		marker, err = fresh(rand)
+		marker, err = newMarker(rand)
 		if err == nil {
-			err = d.write(marker)
+			err = d.writeMarker(marker)
 		}
 	}
 	if err != nil {
@@ -107,27 +107,27 @@ func Open(fs vfs.FS, rand io.Reader) (*Dir, error) {
 	return d, nil
 }
 
-// Look returns the marker without locking or changing the directory. An uninitialized directory yields an empty marker. Errors are those of Open.
-func Look(fs vfs.FS) (Marker, error) {
-	m, found, err := read(fs)
+// ReadMarker returns the marker without locking or changing the directory. An uninitialized directory yields an empty marker. Errors are those of Open.
+func ReadMarker(fs vfs.FS) (Marker, error) {
+	m, found, err := loadMarker(fs)
 	if err == nil && !found {
-		err = mustBeEmpty(fs)
+		err = checkEmpty(fs)
 	}
 	return m, err
 }
 
-// makeRoom frees half of the spare file if there is too little space to start, so that a broker can serve reads from a full disk. The other half is kept for later starts.
-func (d *Dir) makeRoom() error {
+// releaseSpareIfFull frees half of the spare file if there is too little space to start, so that a broker can serve reads from a full disk. The other half is kept for later starts.
+func (d *Dir) releaseSpareIfFull() error {
 	free, _, err := d.fs.Space(".")
 	if err != nil || free >= spareBytes {
 		return nil // if free space is unknown, the first write reports a full disk
 	}
-	left, err := d.spare().Left()
+	left, err := d.spare().Remaining()
 	if err != nil {
 		return err
 	}
 	if left > 0 {
-		return d.spare().Cut(left / 2 / vfs.BlockSize * vfs.BlockSize)
+		return d.spare().Shrink(left / 2 / vfs.BlockSize * vfs.BlockSize)
 	}
 	if err := d.fs.Remove(spareName); err != nil && !vfs.IsNotExist(err) { // earlier builds allocated the space beyond the file's size
 		return fmt.Errorf("release the spare file: %w", err)
@@ -145,7 +145,7 @@ func (d *Dir) KeepSpare() error {
 	return err
 }
 
-func fresh(rand io.Reader) (Marker, error) {
+func newMarker(rand io.Reader) (Marker, error) {
 	var b [8]byte
 	if _, err := io.ReadFull(rand, b[:]); err != nil {
 		return Marker{}, fmt.Errorf("generate a broker id: %w", err)
@@ -157,21 +157,21 @@ func fresh(rand io.Reader) (Marker, error) {
 	return Marker{Format: Format, Broker: max(id, 1).String(), Level: storage.FirstLevel}, nil
 }
 
-func mustBeEmpty(fs vfs.FS) error {
+func checkEmpty(fs vfs.FS) error {
 	entries, err := fs.List(".")
 	if err != nil {
 		return fmt.Errorf("list: %w", err)
 	}
 	for _, e := range entries {
 		if e.Name != lockName && e.Name != tempName && e.Name != "lost+found" {
-			return fmt.Errorf("%w: it has no marker and is not empty (it holds %q): specify an empty directory or a broker's data directory", storage.ErrFolderRefused, e.Name)
+			return fmt.Errorf("%w: it has no marker and is not empty (it holds %q): specify an empty directory or a broker's data directory", storage.ErrDataDirRefused, e.Name)
 		}
 	}
 	return nil
 }
 
-// read reads the marker without changing anything.
-func read(fs vfs.FS) (m Marker, found bool, err error) {
+// loadMarker reads the marker without changing anything.
+func loadMarker(fs vfs.FS) (m Marker, found bool, err error) {
 	f, err := fs.Open(markerName)
 	if vfs.IsNotExist(err) {
 		return m, false, nil
@@ -192,7 +192,7 @@ func read(fs vfs.FS) (m Marker, found bool, err error) {
 // Parse decodes a marker. It reports a newer format before validating any other field.
 func Parse(b []byte) (Marker, error) {
 	bad := func(what string) (Marker, error) {
-		return Marker{}, fmt.Errorf("%w: marker file %s: %s", storage.ErrFolderRefused, markerName, what)
+		return Marker{}, fmt.Errorf("%w: marker file %s: %s", storage.ErrDataDirRefused, markerName, what)
 	}
 	body, sum, ok := strings.Cut(string(b), "\n")
 	if !ok {
@@ -209,7 +209,7 @@ func Parse(b []byte) (Marker, error) {
 		return bad("it is not JSON")
 	}
 	if v.Format > Format || v.Level > storage.CurrentLevel {
-		return Marker{}, fmt.Errorf("%w: %w: format %d, feature level %d; this build supports %d and %d", storage.ErrFolderRefused, storage.ErrNewerFormat,
+		return Marker{}, fmt.Errorf("%w: %w: format %d, feature level %d; this build supports %d and %d", storage.ErrDataDirRefused, storage.ErrNewerFormat,
 			v.Format, v.Level, Format, storage.CurrentLevel)
 	}
 	var m Marker
@@ -236,7 +236,7 @@ func (m Marker) Encode() ([]byte, error) {
 	return fmt.Appendf(b, "\ncrc32c %08x\n", crc32.Checksum(b, castagnoli)), nil
 }
 
-func (d *Dir) write(m Marker) (err error) {
+func (d *Dir) writeMarker(m Marker) (err error) {
 	b, err := m.Encode()
 	if err != nil {
 		return err
@@ -280,7 +280,7 @@ func (d *Dir) Update(change func(*Marker)) (Marker, error) {
 	if m == d.marker {
 		return m, nil
 	}
-	if err := d.write(m); err != nil {
+	if err := d.writeMarker(m); err != nil {
 		return d.marker, err
 	}
 	d.marker = m

@@ -26,7 +26,7 @@ func open(t *testing.T, fs vfs.FS) *Dir {
 	return d
 }
 
-func TestMarkerLives(t *testing.T) {
+func TestMarkerSurvivesReopen(t *testing.T) {
 	fs := memfs.New(memfs.Options{})
 	d := open(t, fs)
 	first := d.Marker()
@@ -41,7 +41,7 @@ func TestMarkerLives(t *testing.T) {
 	if err != nil || m.Boot != 1 {
 		t.Fatal(m, err)
 	}
-	if _, err := Open(fs, source()); !errors.Is(err, storage.ErrFolderRefused) {
+	if _, err := Open(fs, source()); !errors.Is(err, storage.ErrDataDirRefused) {
 		t.Errorf("two processes on one folder: %v", err)
 	}
 	if err := d.Close(); err != nil {
@@ -54,7 +54,7 @@ func TestMarkerLives(t *testing.T) {
 }
 
 // A power loss at any step of initialization or update leaves the old marker, the new marker, or an effectively empty directory.
-func TestPowerCuts(t *testing.T) {
+func TestMarkerUpdateIsAtomicOnPowerLoss(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	states := 0
 	var want []Marker // what may be found, the last answered one first
@@ -68,7 +68,7 @@ func TestPowerCuts(t *testing.T) {
 		for _, keep := range keeps {
 			states++
 			clone := fs.CrashClone(keep)
-			m, found, err := read(clone)
+			m, found, err := loadMarker(clone)
 			if err != nil {
 				t.Fatalf("a power cut leaves a marker that is refused: %v\n%s", err, clone.Dump())
 			}
@@ -177,7 +177,7 @@ func TestRefusalsChangeNothing(t *testing.T) {
 		put(t, fs, c.file, c.body)
 		before := snapshot(t, fs)
 		_, err := Open(fs, source())
-		if !errors.Is(err, storage.ErrFolderRefused) || errors.Is(err, storage.ErrNewerFormat) != c.newer {
+		if !errors.Is(err, storage.ErrDataDirRefused) || errors.Is(err, storage.ErrNewerFormat) != c.newer {
 			t.Errorf("%s: %v", name, err)
 		}
 		if after := snapshot(t, fs); after != before {
@@ -203,7 +203,7 @@ func TestNoBrokerIDWithoutRandomness(t *testing.T) {
 }
 
 // The spare file makes room for the marker, and is refilled when space is available again.
-func TestFullDiskDoesNotKeepAStart(t *testing.T) {
+func TestOpenSucceedsOnFullDisk(t *testing.T) {
 	inv.Covers(t, "INV-R7")
 	fs := memfs.New(memfs.Options{Capacity: 8 * spareBytes})
 	d := open(t, fs)

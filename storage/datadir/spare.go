@@ -14,8 +14,8 @@ type Spare struct {
 	Bytes int64
 }
 
-// Left returns the number of bytes still reserved.
-func (s Spare) Left() (int64, error) {
+// Remaining returns the number of bytes still reserved.
+func (s Spare) Remaining() (int64, error) {
 	e, err := s.FS.Stat(s.Name)
 	if vfs.IsNotExist(err) {
 		return 0, nil
@@ -28,7 +28,7 @@ func (s Spare) Left() (int64, error) {
 
 // Fill grows the file to its full size if four times that much is free. It reports whether the file has its full size.
 func (s Spare) Fill() (bool, error) {
-	left, err := s.Left()
+	left, err := s.Remaining()
 	if err != nil || left == s.Bytes {
 		return err == nil, err
 	}
@@ -53,8 +53,8 @@ func (s Spare) Fill() (bool, error) {
 	return true, nil
 }
 
-// Cut releases all but left bytes.
-func (s Spare) Cut(left int64) error {
+// Shrink releases all but left bytes.
+func (s Spare) Shrink(left int64) error {
 	f, err := s.FS.OpenWrite(s.Name)
 	if vfs.IsNotExist(err) {
 		return nil

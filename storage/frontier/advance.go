@@ -14,7 +14,7 @@ func (f *Frontier) Advance(p Position, v View) bool {
 		if at == p {
 			return true
 		}
-		if at.Slice.First() > next || !ahead(p, at, v) {
+		if at.Slice.First() > next || !isAhead(p, at, v) {
 			return false
 		}
 		next = at.Slice.Last() + 1
@@ -37,8 +37,8 @@ func (f *Frontier) Advance(p Position, v View) bool {
 	return true
 }
 
-// ahead reports whether p comes after at in consumption order.
-func ahead(p, at Position, v View) bool {
+// isAhead reports whether p comes after at in consumption order.
+func isAhead(p, at Position, v View) bool {
 	if p.Range == at.Range {
 		return p.Offset > at.Offset && p.Slice.Covers(at.Slice)
 	}
@@ -47,7 +47,7 @@ func ahead(p, at Position, v View) bool {
 		now, ok := v.Range(p.Range)
 		return ok && !now.Gone
 	}
-	return follows(p.Range, at.Range, v)
+	return descendsFrom(p.Range, at.Range, v)
 }
 
 // Within returns the positions of f whose slices satisfy holds.

@@ -80,7 +80,7 @@ func (f *Frontier) Check() error {
 	if len(f.Positions) == 0 {
 		return fmt.Errorf("no positions: %w", ErrMalformed)
 	}
-	end, whole, err := f.check()
+	end, whole, err := f.checkPositions()
 	if err == nil && (!whole || end != 0) {
 		return fmt.Errorf("the positions do not cover the keyspace: %w", ErrMalformed)
 	}
@@ -89,12 +89,12 @@ func (f *Frontier) Check() error {
 
 // CheckPart is Check for a partial frontier, such as a consumer group member's. It allows gaps between positions.
 func (f *Frontier) CheckPart() error {
-	_, _, err := f.check()
+	_, _, err := f.checkPositions()
 	return err
 }
 
-// check validates the positions. It returns where the last one ends and whether they are contiguous.
-func (f *Frontier) check() (next storage.Position, whole bool, err error) {
+// checkPositions validates the positions. It returns where the last one ends and whether they are contiguous.
+func (f *Frontier) checkPositions() (next storage.Position, whole bool, err error) {
 	if len(f.Positions) > MaxPositions {
 		return 0, false, fmt.Errorf("%d positions: %w", len(f.Positions), ErrMalformed)
 	}
@@ -147,7 +147,7 @@ func (f *Frontier) Join() {
 		out = append(out, p)
 		for n := len(out); n > 1; n = len(out) {
 			a, b := out[n-2], out[n-1]
-			whole, halves := a.Slice.With(b.Slice)
+			whole, halves := a.Slice.MergeWith(b.Slice)
 			if !halves || a.Range != b.Range || a.Offset != b.Offset {
 				break
 			}
@@ -217,7 +217,7 @@ func (f *Frontier) Resolve(v View) (moved bool) {
 func (f *Frontier) findChild(i int, v View) (from, to int, entered []Position) {
 	p := f.Positions[i]
 	r, ok := v.Range(p.Range)
-	if !ok || !Finished(p, r) || Untold(p, r) {
+	if !ok || !Finished(p, r) || HasUnreportedLoss(p, r) {
 		return 0, 0, nil
 	}
 	for _, id := range r.Children {
@@ -274,15 +274,15 @@ func (f *Frontier) Bound(p Position, v View) storage.Offset {
 		switch {
 		case at.Range == p.Range:
 			behind = max(behind, at.Offset)
-		case !follows(p.Range, at.Range, v):
+		case !descendsFrom(p.Range, at.Range, v):
 			return storage.MaxOffset + 1
 		}
 	}
 	return behind
 }
 
-// follows reports whether range id descends from range from through splits and merges.
-func follows(id, from storage.RangeID, v View) bool {
+// descendsFrom reports whether range id descends from range from through splits and merges.
+func descendsFrom(id, from storage.RangeID, v View) bool {
 	// Most searches follow one short path, for which a set costs more than it saves.
 	const shortPath = 64
 	var seen map[storage.RangeID]bool
@@ -310,7 +310,7 @@ func follows(id, from storage.RangeID, v View) bool {
 		}
 		// The parent that shares keys with the target leads straight to it.
 		if len(stack) > top+1 {
-			if first, _ := v.Range(stack[top]); first.Slice.Meets(target.Slice) {
+			if first, _ := v.Range(stack[top]); first.Slice.Overlaps(target.Slice) {
 				slices.Reverse(stack[top:])
 			}
 		}
@@ -321,8 +321,8 @@ func follows(id, from storage.RangeID, v View) bool {
 // Finished reports whether p is at or past the end of the sealed range r.
 func Finished(p Position, r Range) bool { return r.Closed && storage.EndBefore(p.Offset) >= r.End }
 
-// Untold reports whether p is past the data that a restore recovered. The consumer must be notified before it continues.
-func Untold(p Position, r Range) bool {
+// HasUnreportedLoss reports whether p is past the data that a restore recovered. The consumer must be notified before it continues.
+func HasUnreportedLoss(p Position, r Range) bool {
 	return r.Gone || r.Lossy && storage.EndBefore(p.Offset) > r.End
 }
 
@@ -332,7 +332,7 @@ func (f *Frontier) Recover(v View) {
 	told := map[storage.RangeID]bool{}
 	for _, p := range f.Positions {
 		r, ok := v.Range(p.Range)
-		if !ok || !Untold(p, r) {
+		if !ok || !HasUnreportedLoss(p, r) {
 			out = append(out, p)
 			continue
 		}
@@ -341,7 +341,7 @@ func (f *Frontier) Recover(v View) {
 			cut = r.Cut
 		}
 		for _, id := range cut {
-			if c, ok := v.Range(id); ok && c.Slice.Meets(p.Slice) && !told[id] {
+			if c, ok := v.Range(id); ok && c.Slice.Overlaps(p.Slice) && !told[id] {
 				told[id] = true
 				out = append(out, Position{Range: id, Slice: c.Slice, Offset: c.End.Next() + 1})
 			}
@@ -364,7 +364,7 @@ func canEnter(positions []Position, child Range, v View) bool {
 			continue
 		}
 		r, ok := v.Range(p.Range)
-		if !ok || !Finished(p, r) || Untold(p, r) || !slices.Contains(child.Parents, p.Range) {
+		if !ok || !Finished(p, r) || HasUnreportedLoss(p, r) || !slices.Contains(child.Parents, p.Range) {
 			return false
 		}
 	}

@@ -181,7 +181,7 @@ func TestEveryRecordOnceInKeyOrder(t *testing.T) {
 }
 
 // A bounded read returns each record before the bound exactly once and none after it, across splits and merges.
-func TestReadingEndsAtAPlace(t *testing.T) {
+func TestBoundedReadStopsAtFrontier(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newModel()
 		keys := rapid.SliceOfN(rapid.Uint64(), 1, 8).Draw(t, "keys")
@@ -240,7 +240,7 @@ func TestReadingEndsAtAPlace(t *testing.T) {
 	})
 }
 
-func TestCheckRefusesWhatIsNoFrontier(t *testing.T) {
+func TestCheckRejectsInvalidFrontier(t *testing.T) {
 	half := func(p uint32, o storage.Offset) Position {
 		return Position{Range: rangeID(p), Slice: storage.Slice{Prefix: p, Depth: 1}, Offset: o}
 	}
@@ -269,7 +269,7 @@ func TestCheckRefusesWhatIsNoFrontier(t *testing.T) {
 	}
 }
 
-func TestFit(t *testing.T) {
+func TestFitValidatesAgainstTopic(t *testing.T) {
 	m := newModel()
 	m.append(1)
 	m.append(1 << 63)
@@ -293,8 +293,8 @@ func TestFit(t *testing.T) {
 	}
 }
 
-// TestHostileTokens: forged, oversized, compressed and foreign cursors are refused without an allocation beyond their own size.
-func TestHostileTokens(t *testing.T) {
+// TestInvalidTokensAreRejected: forged, oversized, compressed and foreign cursors are refused without an allocation beyond their own size.
+func TestInvalidTokensAreRejected(t *testing.T) {
 	inv.Covers(t, "INV-C7")
 	f := Begin(topic, []Range{{ID: rangeID(0)}})
 	good, err := f.Token()

@@ -23,7 +23,7 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // Token encodes f as an opaque cursor: base64url of a version byte, a protobuf Cursor, and a CRC32C. It is neither secret nor signed; a forged token can only select a position in the same topic.
 func (f *Frontier) Token() (string, error) {
-	return encode(tokenVersion, f.toProto())
+	return encodeToken(tokenVersion, f.toProto())
 }
 
 func (f *Frontier) toProto() *intrav1.Cursor {
@@ -51,7 +51,7 @@ func PositionFromProto(p *intrav1.CursorPosition, topic storage.TopicUID) (Posit
 	return out, out.Slice.Valid()
 }
 
-func encode(version byte, m proto.Message) (string, error) {
+func encodeToken(version byte, m proto.Message) (string, error) {
 	b, err := proto.MarshalOptions{Deterministic: true}.MarshalAppend([]byte{version}, m)
 	if err != nil {
 		return "", fmt.Errorf("encode cursor: %w", err)
@@ -64,8 +64,8 @@ func encode(version byte, m proto.Message) (string, error) {
 	return s, nil
 }
 
-// decode checks a token's size, version and checksum, and reads its body.
-func decode(token string, version byte, m proto.Message) error {
+// decodeToken checks a token's size, version and checksum, and reads its body.
+func decodeToken(token string, version byte, m proto.Message) error {
 	if len(token) > storage.MaxCursorBytes {
 		return fmt.Errorf("cursor of %d bytes, limit %d: %w", len(token), storage.MaxCursorBytes, storage.ErrTooLarge)
 	}
@@ -95,7 +95,7 @@ func decode(token string, version byte, m proto.Message) error {
 // Parse decodes and validates an untrusted token for the given topic. Allocation is bounded by the token's size. Errors: ErrMalformed, storage.ErrTooLarge.
 func Parse(token string, topic storage.TopicUID) (Frontier, error) {
 	m := new(intrav1.Cursor)
-	if err := decode(token, tokenVersion, m); err != nil {
+	if err := decodeToken(token, tokenVersion, m); err != nil {
 		return Frontier{}, err
 	}
 	f, err := fromProto(m, topic)
@@ -129,13 +129,13 @@ func fromProto(m *intrav1.Cursor, topic storage.TopicUID) (Frontier, error) {
 
 // MemberToken encodes a consumer group member's cursor: its ID, the group's generation and a partial frontier.
 func (f *Frontier) MemberToken(member [16]byte, generation uint64) (string, error) {
-	return encode(memberVersion, &intrav1.MemberCursor{Member: member[:], Generation: generation, At: f.toProto()})
+	return encodeToken(memberVersion, &intrav1.MemberCursor{Member: member[:], Generation: generation, At: f.toProto()})
 }
 
 // ParseMember decodes the output of MemberToken. Errors are those of Parse.
 func ParseMember(token string, topic storage.TopicUID) (f Frontier, member [16]byte, generation uint64, err error) {
 	m := new(intrav1.MemberCursor)
-	if err := decode(token, memberVersion, m); err != nil {
+	if err := decodeToken(token, memberVersion, m); err != nil {
 		return f, member, 0, err
 	}
 	if len(m.GetMember()) != len(member) {

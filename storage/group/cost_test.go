@@ -16,7 +16,7 @@ func (l *log) resizeTo(open []*logRange, n int) []*logRange {
 				low, high := r.Slice.Halves()
 				l.close(r, l.add(low, r.ID), l.add(high, r.ID))
 			} else if i%2 == 1 {
-				whole, _ := r.Slice.With(open[i-1].Slice)
+				whole, _ := r.Slice.MergeWith(open[i-1].Slice)
 				child := l.add(whole, open[i-1].ID, r.ID)
 				l.close(open[i-1], child)
 				l.close(r, child)

@@ -348,7 +348,9 @@ func (e *edit) commit(c *Change, w Worked) error {
 }
 
 // isOwnedSince reports whether m has owned p since the given generation.
-func (p *Position) isOwnedSince(m MemberID, since uint64) bool { return p.Owner == m && p.Since <= since }
+func (p *Position) isOwnedSince(m MemberID, since uint64) bool {
+	return p.Owner == m && p.Since <= since
+}
 
 // commitAcrossRanges commits a position whose range or slice differs from the recorded one, after a split or merge. Positions[from:to] are those that overlap w.
 func (e *edit) commitAcrossRanges(c *Change, w Worked, from, to int) error {
@@ -411,7 +413,7 @@ func HasFinishedRange(g *Group, v frontier.View) bool {
 func resolveSuccessors(g *Group, v frontier.View) (f frontier.Frontier, moved bool) {
 	if !slices.ContainsFunc(g.Positions, func(p Position) bool {
 		r, ok := v.Range(p.Range)
-		return ok && frontier.Finished(p.Position, r) && !frontier.Untold(p.Position, r) && len(r.Children) > 0
+		return ok && frontier.Finished(p.Position, r) && !frontier.HasUnreportedLoss(p.Position, r) && len(r.Children) > 0
 	}) {
 		return f, false
 	}

@@ -120,7 +120,7 @@ func (l *log) split(r *logRange) {
 
 func (l *log) merge(r *logRange) {
 	for _, o := range l.ranges {
-		if whole, halves := r.Slice.With(o.Slice); halves && !r.Closed && !o.Closed {
+		if whole, halves := r.Slice.MergeWith(o.Slice); halves && !r.Closed && !o.Closed {
 			child := l.add(whole, r.ID, o.ID)
 			l.close(r, child)
 			l.close(o, child)
@@ -268,7 +268,7 @@ func (w *world) restore() {
 func (w *world) tell(f *frontier.Frontier) (told []storage.Slice) {
 	for i := range f.Positions {
 		p := &f.Positions[i]
-		if r, _ := w.log.Range(p.Range); frontier.Untold(*p, r) {
+		if r, _ := w.log.Range(p.Range); frontier.HasUnreportedLoss(*p, r) {
 			told = append(told, p.Slice)
 			p.Offset = r.End.Next()
 		}

@@ -15,12 +15,12 @@ const (
 	groupMagic    = 0x31505552474a4c4d // "MLJGRUP1"
 	formatVersion = 1
 
-	blockSize       = vfs.BlockSize
-	fileHeaderSize  = 48
-	groupHeaderSize = 64
-	entryHeaderSize = 40
-	noteHeaderSize  = 16
-	noteSegmentSize = 64
+	blockSize             = vfs.BlockSize
+	fileHeaderSize        = 48
+	groupHeaderSize       = 64
+	entryHeaderSize       = 40
+	checkpointHeaderSize  = 16
+	checkpointSegmentSize = 64
 
 	// maxEntryData bounds one entry's data: a whole batch with room for a checkpoint of 100,000 segments.
 	maxEntryData = storage.MaxBatchBytes + 64<<10
@@ -30,7 +30,7 @@ const (
 	minFileBytes = 4 * blockSize
 	maxFileBytes = 1 << 30
 	// MaxLiveSegments is the number of segments that fit in one checkpoint.
-	MaxLiveSegments = (maxEntryData - noteHeaderSize) / noteSegmentSize
+	MaxLiveSegments = (maxEntryData - checkpointHeaderSize) / checkpointSegmentSize
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -64,8 +64,8 @@ func (k Kind) String() string {
 	return names[k]
 }
 
-// SegmentNote is the state of a live segment's file at the time of a checkpoint.
-type SegmentNote struct {
+// SegmentCheckpoint is the state of a live segment's file at the time of a checkpoint.
+type SegmentCheckpoint struct {
 	ID     storage.SegmentID
 	End    storage.End
 	Pos    int64          // length in bytes of the file's header and batches
@@ -76,14 +76,14 @@ type SegmentNote struct {
 }
 
 const (
-	noteFenced  = 1
-	noteDamaged = 2
+	flagFenced  = 1
+	flagDamaged = 2
 )
 
-// Note records where replay starts (commit group From) and the state of the live segments at that point.
-type Note struct {
+// Checkpoint records where replay starts (commit group From) and the state of the live segments at that point.
+type Checkpoint struct {
 	From     uint64
-	Segments []SegmentNote
+	Segments []SegmentCheckpoint
 }
 
 func putSegmentID(b []byte, id storage.SegmentID) {
@@ -102,49 +102,49 @@ func getSegmentID(b []byte) (id storage.SegmentID) {
 }
 
 // Encode returns the checkpoint as entry data.
-func (n Note) Encode() []byte {
-	b := make([]byte, noteHeaderSize, noteHeaderSize+len(n.Segments)*noteSegmentSize)
+func (n Checkpoint) Encode() []byte {
+	b := make([]byte, checkpointHeaderSize, checkpointHeaderSize+len(n.Segments)*checkpointSegmentSize)
 	binary.LittleEndian.PutUint64(b, n.From)
 	binary.LittleEndian.PutUint32(b[8:], uint32(len(n.Segments)))
 	for _, s := range n.Segments {
-		var e [noteSegmentSize]byte
+		var e [checkpointSegmentSize]byte
 		putSegmentID(e[:], s.ID)
 		binary.LittleEndian.PutUint64(e[32:], uint64(s.End))
 		binary.LittleEndian.PutUint64(e[40:], uint64(s.Pos))
 		binary.LittleEndian.PutUint64(e[48:], uint64(s.Digest))
 		if s.Fenced {
-			e[56] |= noteFenced
+			e[56] |= flagFenced
 		}
 		if s.Damaged {
-			e[56] |= noteDamaged
+			e[56] |= flagDamaged
 		}
 		b = append(b, e[:]...)
 	}
 	return b
 }
 
-func parseNote(b []byte) (Note, error) {
-	if len(b) < noteHeaderSize {
-		return Note{}, fmt.Errorf("checkpoint of %d bytes: %w", len(b), storage.ErrCorrupt)
+func parseCheckpoint(b []byte) (Checkpoint, error) {
+	if len(b) < checkpointHeaderSize {
+		return Checkpoint{}, fmt.Errorf("checkpoint of %d bytes: %w", len(b), storage.ErrCorrupt)
 	}
-	n := Note{From: binary.LittleEndian.Uint64(b)}
+	n := Checkpoint{From: binary.LittleEndian.Uint64(b)}
 	count := int(binary.LittleEndian.Uint32(b[8:]))
-	if len(b) != noteHeaderSize+count*noteSegmentSize || binary.LittleEndian.Uint32(b[12:]) != 0 || n.From == 0 {
-		return Note{}, fmt.Errorf("checkpoint of %d bytes for %d segments: %w", len(b), count, storage.ErrCorrupt)
+	if len(b) != checkpointHeaderSize+count*checkpointSegmentSize || binary.LittleEndian.Uint32(b[12:]) != 0 || n.From == 0 {
+		return Checkpoint{}, fmt.Errorf("checkpoint of %d bytes for %d segments: %w", len(b), count, storage.ErrCorrupt)
 	}
-	n.Segments = make([]SegmentNote, count)
+	n.Segments = make([]SegmentCheckpoint, count)
 	for i := range n.Segments {
-		e := b[noteHeaderSize+i*noteSegmentSize:][:noteSegmentSize]
-		n.Segments[i] = SegmentNote{
+		e := b[checkpointHeaderSize+i*checkpointSegmentSize:][:checkpointSegmentSize]
+		n.Segments[i] = SegmentCheckpoint{
 			ID:      getSegmentID(e),
 			End:     storage.End(binary.LittleEndian.Uint64(e[32:])),
 			Pos:     int64(binary.LittleEndian.Uint64(e[40:])),
 			Digest:  storage.Digest(binary.LittleEndian.Uint64(e[48:])),
-			Fenced:  e[56]&noteFenced != 0,
-			Damaged: e[56]&noteDamaged != 0,
+			Fenced:  e[56]&flagFenced != 0,
+			Damaged: e[56]&flagDamaged != 0,
 		}
-		if binary.LittleEndian.Uint64(e[56:]) > noteFenced|noteDamaged || n.Segments[i].Pos < 0 {
-			return Note{}, fmt.Errorf("checkpoint of segment %s: %w", n.Segments[i].ID, storage.ErrCorrupt)
+		if binary.LittleEndian.Uint64(e[56:]) > flagFenced|flagDamaged || n.Segments[i].Pos < 0 {
+			return Checkpoint{}, fmt.Errorf("checkpoint of segment %s: %w", n.Segments[i].ID, storage.ErrCorrupt)
 		}
 	}
 	return n, nil
@@ -277,9 +277,9 @@ func putEntryHeader(b []byte, k Kind, id storage.SegmentID, n int) {
 	putSegmentID(b[8:], id)
 }
 
-// each calls fn for every entry of a verified group. Entries that do not parse although the CRC holds were written by a faulty
+// forEachEntry calls fn for every entry of a verified group. Entries that do not parse although the CRC holds were written by a faulty
 // writer: corrupt.
-func (g parsedGroup) each(fn func(Kind, storage.SegmentID, []byte) error) error {
+func (g parsedGroup) forEachEntry(fn func(Kind, storage.SegmentID, []byte) error) error {
 	b, n := g.payload, 0
 	for len(b) > 0 {
 		if len(b) < entryHeaderSize {

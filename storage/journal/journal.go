@@ -123,26 +123,26 @@ type Journal struct {
 	prep  chan struct{} // a file should be prepared
 	ready chan struct{} // a durable group waits for the consumer
 
-	mu        sync.Mutex
-	queue     []*group // the last one is filled by Append
-	spare     []*group
-	lent      int     // buffers that the consumer holds
-	durable   []Group // for Next
-	pending   int64
-	failed    error
-	closed    bool
-	writing   bool
-	prepErr   error
-	named     string // renamed but not yet opened; owned by prepareLoop
-	current   *file  // written by the writer only; nil until the first group
-	inUse     []*file
-	free      []*file
-	seq       uint64 // number of the newest group handed to the device
-	fileSeq   int
-	stats     Stats
-	lastEmpty bool // the newest group is an empty one
+	mu           sync.Mutex
+	queue        []*group // the last one is filled by Append
+	spare        []*group
+	lent         int     // buffers that the consumer holds
+	durable      []Group // for Next
+	pending      int64
+	failed       error
+	closed       bool
+	writing      bool
+	prepErr      error
+	unopenedFile string // renamed but not yet opened; owned by prepareLoop
+	current      *file  // written by the writer only; nil until the first group
+	inUse        []*file
+	free         []*file
+	seq          uint64 // number of the newest group handed to the device
+	fileSeq      int
+	stats        Stats
+	lastEmpty    bool // the newest group is an empty one
 
-	written func(took time.Duration) // see ObserveWrites
+	onWritten func(took time.Duration) // see ObserveWrites
 }
 
 // file is one journal file.
@@ -175,14 +175,14 @@ func (j *Journal) Append(e Entry) error {
 	if limit := j.cfg.FileBytes - blockSize - groupHeaderSize; int64(need) > limit {
 		return fmt.Errorf("journal entry of %d bytes in files of %d: %w", need, j.cfg.FileBytes, storage.ErrTooLarge)
 	}
-	g := j.fillable(need)
+	g := j.tailGroupWithRoom(need)
 	size := need
 	if g != nil {
 		size += g.n
 	} else {
 		size += groupHeaderSize
 	}
-	if !j.fits(g, roundUp(size), e.Kind) {
+	if !j.hasRoom(g, roundUp(size), e.Kind) {
 		j.signal(j.prep)
 		if j.prepErr != nil {
 			return fmt.Errorf("journal: %w", j.prepErr)
@@ -204,8 +204,8 @@ func (j *Journal) Append(e Entry) error {
 	return nil
 }
 
-// fillable returns the last queued group if it has room for need more bytes, or nil.
-func (j *Journal) fillable(need int) *group {
+// tailGroupWithRoom returns the last queued group if it has room for need more bytes, or nil.
+func (j *Journal) tailGroupWithRoom(need int) *group {
 	if len(j.queue) == 0 {
 		return nil
 	}
@@ -216,8 +216,8 @@ func (j *Journal) fillable(need int) *group {
 	return g
 }
 
-// fits reports whether the queued groups fit in the existing files once tail (or a new group) grows to size. Client appends must leave a whole file for fences, seals and drops. Those must leave a quarter of a file for a checkpoint, which is the only way to free space. Called with mu held.
-func (j *Journal) fits(tail *group, size int, kind Kind) bool {
+// hasRoom reports whether the queued groups fit in the existing files once tail (or a new group) grows to size. Client appends must leave a whole file for fences, seals and drops. Those must leave a quarter of a file for a checkpoint, which is the only way to free space. Called with mu held.
+func (j *Journal) hasRoom(tail *group, size int, kind Kind) bool {
 	room := int64(0)
 	if j.current != nil {
 		room = j.cfg.FileBytes - j.current.pos
@@ -290,7 +290,7 @@ func (j *Journal) Run(ctx context.Context) error {
 	defer wg.Wait()
 	prepareCtx, stopPreparing := context.WithCancel(ctx)
 	defer stopPreparing()
-	wg.Go(func() { j.prepare(prepareCtx) })
+	wg.Go(func() { j.prepareLoop(prepareCtx) })
 	idle := time.NewTimer(j.cfg.IdleClose)
 	defer idle.Stop()
 	for {
@@ -331,8 +331,8 @@ func (j *Journal) drain() error {
 	return err
 }
 
-// Watch registers a callback for each group's write latency. Call it before Run. The callback runs on the writer and must not block.
-func (j *Journal) Watch(written func(took time.Duration)) { j.written = written }
+// ObserveWrites registers a callback for each group's write latency. Call it before Run. The callback runs on the writer and must not block.
+func (j *Journal) ObserveWrites(written func(took time.Duration)) { j.onWritten = written }
 
 // WriteGroup writes the oldest waiting group, waits for its barrier, calls its Done functions and hands it to the consumer. It
 // reports whether there was one. It is the writer: only Run, or a test in place of Run, calls it.
@@ -350,32 +350,32 @@ func (j *Journal) WriteGroup() (bool, error) {
 	g := j.queue[0]
 	j.queue = j.queue[:copy(j.queue, j.queue[1:])]
 	j.writing = true
-	pos, err := j.place(int64(roundUp(g.n)))
+	pos, err := j.reserveBlocks(int64(roundUp(g.n)))
 	f, number, began := j.current, j.seq+1, time.Now()
 	j.mu.Unlock()
 
 	size := 0
 	if err == nil {
 		size = sealGroup(g.buf, g.n, j.id, number, len(g.entries))
-		err = j.write(f, g.buf[:size], pos)
+		err = j.writeDurably(f, g.buf[:size], pos)
 	}
 	if err != nil {
 		return false, j.fail(err, g)
 	}
-	if j.written != nil {
-		j.written(time.Since(began))
+	if j.onWritten != nil {
+		j.onWritten(time.Since(began))
 	}
 	j.mu.Lock()
 	j.seq = number
-	j.note(f, number, size, len(g.entries))
+	j.recordWrite(f, number, size, len(g.entries))
 	j.lastEmpty = len(g.entries) == 0
 	lend := j.lent < maxLent
 	if lend {
 		j.lent++
 	}
 	j.mu.Unlock()
-	g.done(nil) // before the consumer takes ownership of the entries
-	j.hand(g, number, lend)
+	g.runCallbacks(nil) // before the consumer takes ownership of the entries
+	j.publishGroup(g, number, lend)
 	j.signal(j.ready)
 	return true, nil
 }
@@ -383,7 +383,7 @@ func (j *Journal) WriteGroup() (bool, error) {
 // CloseGroup writes an empty group unless the last group is already empty. The previous group then has a valid successor, so recovery reports damage to it as corruption, not as a torn write.
 func (j *Journal) CloseGroup() error {
 	j.mu.Lock()
-	if j.lastEmpty || j.seq == 0 || j.failed != nil || !j.fits(nil, blockSize, KindFence) {
+	if j.lastEmpty || j.seq == 0 || j.failed != nil || !j.hasRoom(nil, blockSize, KindFence) {
 		defer j.mu.Unlock()
 		return j.failed
 	}
@@ -393,8 +393,8 @@ func (j *Journal) CloseGroup() error {
 	return err
 }
 
-// place reserves size bytes for the next group, switching files if needed, so that Append does not count them as free during the write. Called with mu held.
-func (j *Journal) place(size int64) (pos int64, err error) {
+// reserveBlocks reserves size bytes for the next group, switching files if needed, so that Append does not count them as free during the write. Called with mu held.
+func (j *Journal) reserveBlocks(size int64) (pos int64, err error) {
 	if j.current == nil || j.current.pos+size > j.cfg.FileBytes {
 		if len(j.free) == 0 {
 			return 0, errors.New("no journal file is left, not even the spare one")
@@ -410,7 +410,7 @@ func (j *Journal) place(size int64) (pos int64, err error) {
 	return pos, nil
 }
 
-func (j *Journal) write(f *file, b []byte, pos int64) error {
+func (j *Journal) writeDurably(f *file, b []byte, pos int64) error {
 	if _, err := f.f.WriteAt(b, pos); err != nil {
 		return fmt.Errorf("write %s: %w", f.name, err)
 	}
@@ -422,8 +422,8 @@ func (j *Journal) write(f *file, b []byte, pos int64) error {
 	return nil
 }
 
-// note updates the file's group numbers and the statistics. Called with mu held.
-func (j *Journal) note(f *file, number uint64, size, entries int) {
+// recordWrite updates the file's group numbers and the statistics. Called with mu held.
+func (j *Journal) recordWrite(f *file, number uint64, size, entries int) {
 	f.last = number
 	if f.first == 0 {
 		f.first = number
@@ -445,16 +445,16 @@ func (j *Journal) fail(err error, g *group) error {
 	err = j.failed
 	j.mu.Unlock()
 	if g != nil {
-		g.done(err)
+		g.runCallbacks(err)
 	}
 	for _, q := range queue {
-		q.done(err)
+		q.runCallbacks(err)
 	}
 	j.signal(j.ready)
 	return err
 }
 
-func (g *group) done(err error) {
+func (g *group) runCallbacks(err error) {
 	for i := range g.entries {
 		if d := g.entries[i].Done; d != nil {
 			g.entries[i].Done = nil
@@ -463,8 +463,8 @@ func (g *group) done(err error) {
 	}
 }
 
-// hand passes a durable group to the consumer, lending it the write buffer or a copy.
-func (j *Journal) hand(g *group, number uint64, lend bool) {
+// publishGroup passes a durable group to the consumer, lending it the write buffer or a copy.
+func (j *Journal) publishGroup(g *group, number uint64, lend bool) {
 	out := Group{Number: number, Entries: g.entries, bytes: g.bytes}
 	data := g.buf[:g.n]
 	if lend {
@@ -484,12 +484,12 @@ func (j *Journal) hand(g *group, number uint64, lend bool) {
 	defer j.mu.Unlock()
 	j.durable = append(j.durable, out)
 	if !lend {
-		j.keep(g)
+		j.recycleBuffer(g)
 	}
 }
 
-// keep keeps a group's buffer for reuse. Several are kept, so that filling, writing and consuming can overlap. Called with mu held.
-func (j *Journal) keep(g *group) {
+// recycleBuffer keeps a group's buffer for reuse. Several are kept, so that filling, writing and consuming can overlap. Called with mu held.
+func (j *Journal) recycleBuffer(g *group) {
 	g.n, g.bytes = groupHeaderSize, 0
 	if len(j.spare) < maxLent+1 && len(g.buf) <= roundUp(j.cfg.GroupBytes) {
 		j.spare = append(j.spare, g)
@@ -533,7 +533,7 @@ func (j *Journal) Applied(g Group) {
 	j.pending -= g.bytes
 	if g.lent != nil {
 		j.lent--
-		j.keep(g.lent)
+		j.recycleBuffer(g.lent)
 	}
 }
 
@@ -547,13 +547,13 @@ func (j *Journal) CheckpointDue() bool {
 	return j.prepErr != nil && len(j.inUse) > 1 || j.usedBytes() >= min(j.cfg.MaxBytes/2, checkpointFiles*j.cfg.FileBytes)
 }
 
-// MaxNoted returns the number of live segments that fit in a checkpoint of this journal.
-func (j *Journal) MaxNoted() int {
-	return min(MaxLiveSegments, int((j.cfg.FileBytes-blockSize-groupHeaderSize-entryHeaderSize-noteHeaderSize)/noteSegmentSize))
+// MaxCheckpointSegments returns the number of live segments that fit in a checkpoint of this journal.
+func (j *Journal) MaxCheckpointSegments() int {
+	return min(MaxLiveSegments, int((j.cfg.FileBytes-blockSize-groupHeaderSize-entryHeaderSize-checkpointHeaderSize)/checkpointSegmentSize))
 }
 
-// Harden fsyncs the groups that Open read, which may exist only in the page cache. Recovery must call it before acting on them.
-func (j *Journal) Harden() error {
+// SyncRecovered fsyncs the groups that Open read, which may exist only in the page cache. Recovery must call it before acting on them.
+func (j *Journal) SyncRecovered() error {
 	j.mu.Lock()
 	files := slices.Clone(j.inUse)
 	j.mu.Unlock()
@@ -566,13 +566,13 @@ func (j *Journal) Harden() error {
 }
 
 // Checkpoint queues a checkpoint. Once it is durable, files that hold only groups before n.From are recycled and done is called. The caller must have fsynced the state that n describes.
-func (j *Journal) Checkpoint(n Note, done func(error)) error {
-	if most := j.MaxNoted(); len(n.Segments) > most {
+func (j *Journal) Checkpoint(n Checkpoint, done func(error)) error {
+	if most := j.MaxCheckpointSegments(); len(n.Segments) > most {
 		return fmt.Errorf("checkpoint of %d live segments, limit %d: %w", len(n.Segments), most, storage.ErrTooLarge)
 	}
 	err := j.Append(Entry{Kind: KindCheckpoint, Data: n.Encode(), Done: func(err error) {
 		if err == nil {
-			j.reclaim(n.From)
+			j.reclaimFiles(n.From)
 		}
 		if done != nil {
 			done(err)
@@ -581,8 +581,8 @@ func (j *Journal) Checkpoint(n Note, done func(error)) error {
 	return err
 }
 
-// reclaim frees files that are wholly before group from.
-func (j *Journal) reclaim(from uint64) {
+// reclaimFiles frees files that are wholly before group from.
+func (j *Journal) reclaimFiles(from uint64) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	keep := j.inUse[:0]

@@ -79,14 +79,14 @@ func TestForeignGroupIsNotReplayed(t *testing.T) {
 	must(t, j.Close())
 }
 
-func TestRecycledBytesAreNoEntries(t *testing.T) {
+func TestStaleBytesInRecycledFilesAreNotReplayed(t *testing.T) {
 	inv.Covers(t, "INV-R10", "INV-D13")
 	m := memfs.New(memfs.Options{Direct: true})
 	j, _ := openJournal(t, m)
 	for i := range 200 {
 		put(t, j, KindAppend, bytes.Repeat([]byte{byte(i)}, 3000))
 		if i%9 == 8 {
-			must(t, j.Checkpoint(Note{From: j.seq + 1}, nil))
+			must(t, j.Checkpoint(Checkpoint{From: j.seq + 1}, nil))
 			_, err := j.WriteGroup()
 			must(t, err)
 		}
@@ -117,7 +117,7 @@ func TestRecycledBytesAreNoEntries(t *testing.T) {
 }
 
 // The caller may reuse its buffer immediately, and later writes do not change a group that the consumer holds.
-func TestDataIsTheJournalsOwn(t *testing.T) {
+func TestAppendCopiesData(t *testing.T) {
 	m := memfs.New(memfs.Options{Direct: true})
 	j, _ := openJournal(t, m)
 	const groups = 2*maxLent + 1 // more than may be held without a copy
@@ -148,7 +148,7 @@ func TestDataIsTheJournalsOwn(t *testing.T) {
 			}
 			j.Applied(g)
 		}
-		must(t, j.Checkpoint(Note{From: j.seq + 1}, nil))
+		must(t, j.Checkpoint(Checkpoint{From: j.seq + 1}, nil))
 		_, err := j.WriteGroup()
 		must(t, err)
 		g, _, err := j.TryNext()
@@ -163,7 +163,7 @@ func TestDataIsTheJournalsOwn(t *testing.T) {
 	must(t, j.Close())
 }
 
-func TestFilesAreRecycledOnlyBehindTheNote(t *testing.T) {
+func TestFilesAreRecycledOnlyAfterDurableCheckpoint(t *testing.T) {
 	inv.Covers(t, "INV-R10", "INV-D14")
 	m := memfs.New(memfs.Options{Direct: true})
 	j, _ := openJournal(t, m)
@@ -173,7 +173,7 @@ func TestFilesAreRecycledOnlyBehindTheNote(t *testing.T) {
 		}
 	}
 	before := j.Stats().FilesFree
-	must(t, j.Checkpoint(Note{From: j.seq + 1}, nil))
+	must(t, j.Checkpoint(Checkpoint{From: j.seq + 1}, nil))
 	if got := j.Stats().FilesFree; got != before {
 		t.Errorf("%d files are free before the note is durable, %d were", got, before)
 	}
@@ -185,8 +185,8 @@ func TestFilesAreRecycledOnlyBehindTheNote(t *testing.T) {
 	must(t, j.Close())
 }
 
-// TestRoomCountsWhatIsBeingWritten appends from inside the write of a group: the blocks of that group are taken already.
-func TestRoomCountsWhatIsBeingWritten(t *testing.T) {
+// TestSpaceCheckCountsInFlightWrite appends from inside the write of a group: the blocks of that group are taken already.
+func TestSpaceCheckCountsInFlightWrite(t *testing.T) {
 	fs := faultfs.New(memfs.New(memfs.Options{Direct: true}))
 	j, _ := openJournal(t, fs)
 	refused := 0
@@ -215,13 +215,13 @@ func TestRoomCountsWhatIsBeingWritten(t *testing.T) {
 		t.Error("the journal was never full")
 	}
 	must(t, j.Append(Entry{Kind: KindFence, Segment: testSegment}))
-	must(t, j.Checkpoint(Note{From: 1}, nil))
+	must(t, j.Checkpoint(Checkpoint{From: 1}, nil))
 	_, err := j.WriteGroup()
 	must(t, err)
 	must(t, j.Close())
 }
 
-func TestOutsideFailureAnswersTheQueue(t *testing.T) {
+func TestFailCompletesQueuedEntries(t *testing.T) {
 	inv.Covers(t, "INV-D8")
 	j, _ := openJournal(t, memfs.New(memfs.Options{Direct: true}))
 	var got error
@@ -237,7 +237,7 @@ func TestOutsideFailureAnswersTheQueue(t *testing.T) {
 }
 
 // Run must not wait for its context, or the failure goes unnoticed.
-func TestRunEndsWithTheFailure(t *testing.T) {
+func TestRunReturnsOnStorageFailure(t *testing.T) {
 	fs := faultfs.New(memfs.New(memfs.Options{Direct: true}))
 	j, _ := openJournal(t, fs)
 	fs.Inject(func(op faultfs.Op) error {
@@ -326,7 +326,7 @@ func sampleJournal(t testing.TB) []byte {
 	must(t, err)
 	must(t, j.Append(Entry{Kind: KindSealed, Segment: testSegment, Data: EncodeSealed(7, 0xfeed)}))
 	must(t, j.Append(Entry{Kind: KindDropped, Segment: testSegment}))
-	must(t, j.Checkpoint(Note{From: 2, Segments: []SegmentNote{
+	must(t, j.Checkpoint(Checkpoint{From: 2, Segments: []SegmentCheckpoint{
 		{ID: testSegment, End: 5, Pos: 600, Digest: 0x1234, Fenced: true},
 		{ID: storage.SegmentID{Seq: 4}, End: 9, Pos: 700, Digest: 0x5678, Damaged: true},
 	}}, nil))
@@ -366,14 +366,14 @@ func TestFrozenFile(t *testing.T) {
 		if !ok || g.number != n {
 			t.Fatalf("group %d: %v, %d", n, ok, g.number)
 		}
-		must(t, g.each(func(k Kind, s storage.SegmentID, data []byte) error {
+		must(t, g.forEachEntry(func(k Kind, s storage.SegmentID, data []byte) error {
 			got = append(got, k.String())
 			if (k == KindCheckpoint) == (s == testSegment) {
 				t.Errorf("%s of segment %s", k, s)
 			}
 			switch k {
 			case KindCheckpoint:
-				note, err := parseNote(data)
+				note, err := parseCheckpoint(data)
 				if err != nil || note.From != 2 || len(note.Segments) != 2 || !note.Segments[0].Fenced || note.Segments[0].Damaged ||
 					note.Segments[1].Fenced || !note.Segments[1].Damaged || note.Segments[1].Digest != 0x5678 || note.Segments[0].Pos != 600 {
 					t.Errorf("note %+v, %v", note, err)
@@ -396,7 +396,7 @@ func TestFrozenFile(t *testing.T) {
 	}
 }
 
-func TestZeroBytesAreNothing(t *testing.T) {
+func TestZeroBytesAreRejected(t *testing.T) {
 	inv.Covers(t, "INV-R10")
 	b := make([]byte, 2*blockSize)
 	if _, ok := parseGroup(b, ID{}); ok {
@@ -405,7 +405,7 @@ func TestZeroBytesAreNothing(t *testing.T) {
 	if _, _, err := parseFileHeader(b); !errors.Is(err, storage.ErrCorrupt) {
 		t.Errorf("zeros as a file header: %v", err)
 	}
-	if _, err := parseNote(b[:16]); !errors.Is(err, storage.ErrCorrupt) {
+	if _, err := parseCheckpoint(b[:16]); !errors.Is(err, storage.ErrCorrupt) {
 		t.Errorf("zeros as a note: %v", err)
 	}
 	if Kind(0).valid() {
@@ -427,7 +427,7 @@ func FuzzGroup(f *testing.F) {
 			return
 		}
 		seen := 0
-		err := g.each(func(_ Kind, _ storage.SegmentID, data []byte) error { seen += entryHeaderSize + len(data); return nil })
+		err := g.forEachEntry(func(_ Kind, _ storage.SegmentID, data []byte) error { seen += entryHeaderSize + len(data); return nil })
 		if seen > len(b) || err != nil && !errors.Is(err, storage.ErrCorrupt) {
 			t.Errorf("%d bytes of entries, %v", seen, err)
 		}
@@ -435,10 +435,10 @@ func FuzzGroup(f *testing.F) {
 }
 
 func FuzzNote(f *testing.F) {
-	f.Add(Note{From: 1}.Encode())
-	f.Add(Note{From: 9, Segments: []SegmentNote{{ID: testSegment, End: 4, Pos: 5, Digest: 6, Fenced: true, Damaged: true}}}.Encode())
+	f.Add(Checkpoint{From: 1}.Encode())
+	f.Add(Checkpoint{From: 9, Segments: []SegmentCheckpoint{{ID: testSegment, End: 4, Pos: 5, Digest: 6, Fenced: true, Damaged: true}}}.Encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if n, err := parseNote(b); err == nil && !bytes.Equal(n.Encode(), b) {
+		if n, err := parseCheckpoint(b); err == nil && !bytes.Equal(n.Encode(), b) {
 			t.Error("a note encodes to other bytes")
 		}
 	})

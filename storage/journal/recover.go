@@ -36,16 +36,16 @@ func (e *DamageError) Unwrap() error { return storage.ErrCorrupt }
 
 // Recovered is what Open found. Replay may be called any number of times until the first WriteGroup.
 type Recovered struct {
-	Note  Note   // the latest; in a new journal it is empty and From is 1
-	First uint64 // first group to replay
-	Last  uint64 // last one; Last < First: nothing to replay
+	Checkpoint Checkpoint // the latest; in a new journal it is empty and From is 1
+	First      uint64     // first group to replay
+	Last       uint64     // last one; Last < First: nothing to replay
 
 	id        ID
 	fileBytes int64
-	places    map[uint64]groupPlace
+	locations map[uint64]groupLocation
 }
 
-type groupPlace struct {
+type groupLocation struct {
 	file *file
 	pos  int64
 	size int
@@ -70,7 +70,7 @@ func Open(fsys vfs.FS, dir string, cfg Config, newID ID, mustExist bool) (*Journ
 }
 
 func (j *Journal) open(mustExist bool) (*Recovered, error) {
-	names, temps, err := j.list()
+	names, temps, err := j.listFiles()
 	if err != nil && !vfs.IsNotExist(err) {
 		return nil, err
 	}
@@ -78,7 +78,7 @@ func (j *Journal) open(mustExist bool) (*Recovered, error) {
 		return nil, fmt.Errorf("journal %s is missing from an initialized data directory: %w", j.dir, storage.ErrCorrupt)
 	}
 	// Steps 1 to 4 come before anything is changed.
-	r, err := j.read(names, func(name string) (vfs.File, bool, error) { return j.fs.OpenDirect(name) })
+	r, err := j.readFiles(names, func(name string) (vfs.File, bool, error) { return j.fs.OpenDirect(name) })
 	if err != nil {
 		return nil, err
 	}
@@ -109,23 +109,23 @@ func (j *Journal) open(mustExist bool) (*Recovered, error) {
 	return r, nil
 }
 
-// read opens the named files and carries out steps 1 to 4 of recovery. It changes no byte.
-func (j *Journal) read(names []string, open func(name string) (vfs.File, bool, error)) (*Recovered, error) {
-	r := &Recovered{Note: Note{From: 1}, places: map[uint64]groupPlace{}, id: j.id, fileBytes: j.cfg.FileBytes}
+// readFiles opens the named files and carries out steps 1 to 4 of recovery. It changes no byte.
+func (j *Journal) readFiles(names []string, open func(name string) (vfs.File, bool, error)) (*Recovered, error) {
+	r := &Recovered{Checkpoint: Checkpoint{From: 1}, locations: map[uint64]groupLocation{}, id: j.id, fileBytes: j.cfg.FileBytes}
 	files, err := j.openFiles(r, names, open)
 	if err != nil {
 		return nil, err
 	}
-	if err := r.scan(files); err != nil {
+	if err := r.scanGroups(files); err != nil {
 		return nil, err
 	}
 	j.id = r.id
-	j.sortOut(r, files)
+	j.classifyFiles(r, files)
 	return r, nil
 }
 
-// list returns the journal files and the unfinished ones, by name.
-func (j *Journal) list() (names, temps []string, err error) {
+// listFiles returns the journal files and the unfinished ones, by name.
+func (j *Journal) listFiles() (names, temps []string, err error) {
 	entries, err := j.fs.List(j.dir)
 	if err != nil {
 		return nil, nil, fmt.Errorf("list %s: %w", j.dir, err)
@@ -182,14 +182,14 @@ func (j *Journal) openFiles(r *Recovered, names []string, open func(name string)
 	return files, nil
 }
 
-// scan finds every group that verifies, the newest checkpoint among them, and what is to be replayed (steps 2 to 4).
-func (r *Recovered) scan(files []*file) error {
+// scanGroups finds every group that verifies, the newest checkpoint among them, and what is to be replayed (steps 2 to 4).
+func (r *Recovered) scanGroups(files []*file) error {
 	var noteAt, newest uint64
 	win := window{buf: vfs.AlignedBuffer(int(min(r.fileBytes, maxGroupBytes)))}
 	for _, f := range files {
 		win.f, win.n = f.f, 0
 		for pos := int64(blockSize); pos < r.fileBytes; {
-			b, err := win.group(pos)
+			b, err := win.readGroup(pos)
 			if err != nil {
 				return fmt.Errorf("read %s: %w", f.name, err)
 			}
@@ -198,27 +198,27 @@ func (r *Recovered) scan(files []*file) error {
 				pos += blockSize
 				continue
 			}
-			r.places[g.number] = groupPlace{f, pos, g.size}
+			r.locations[g.number] = groupLocation{f, pos, g.size}
 			newest = max(newest, g.number)
 			if g.number > noteAt {
-				if err := r.takeNote(g, &noteAt); err != nil {
+				if err := r.loadCheckpoint(g, &noteAt); err != nil {
 					return err
 				}
 			}
 			pos += int64(g.size)
 		}
 	}
-	r.First = r.Note.From
+	r.First = r.Checkpoint.From
 	r.Last = r.First - 1
-	for r.places[r.Last+1].file != nil {
+	for r.locations[r.Last+1].file != nil {
 		r.Last++
 	}
 	if newest > r.Last {
 		return &DamageError{Missing: r.Last + 1, Newest: newest}
 	}
-	for n := range r.places { // groups before First are of no use
+	for n := range r.locations { // groups before First are of no use
 		if n < r.First {
-			delete(r.places, n)
+			delete(r.locations, n)
 		}
 	}
 	return nil
@@ -232,20 +232,20 @@ type window struct {
 	n   int
 }
 
-// group returns the bytes at pos, including the whole group that starts there if the file is long enough.
-func (w *window) group(pos int64) ([]byte, error) {
-	b, err := w.at(pos, blockSize)
+// readGroup returns the bytes at pos, including the whole group that starts there if the file is long enough.
+func (w *window) readGroup(pos int64) ([]byte, error) {
+	b, err := w.readAt(pos, blockSize)
 	if err != nil {
 		return nil, err
 	}
 	if n := claimedSize(b); n > len(b) {
-		return w.at(pos, n)
+		return w.readAt(pos, n)
 	}
 	return b, nil
 }
 
-// at returns the bytes at pos, at least n of them unless the file or the buffer ends before.
-func (w *window) at(pos int64, n int) ([]byte, error) {
+// readAt returns the bytes at pos, at least n of them unless the file or the buffer ends before.
+func (w *window) readAt(pos int64, n int) ([]byte, error) {
 	if off := pos - w.pos; w.n > 0 && off >= 0 && off+int64(n) <= int64(w.n) {
 		return w.buf[off:w.n], nil
 	}
@@ -257,29 +257,29 @@ func (w *window) at(pos int64, n int) ([]byte, error) {
 	return w.buf[:got], nil
 }
 
-// takeNote adopts the checkpoint in g, if there is one.
-func (r *Recovered) takeNote(g parsedGroup, noteAt *uint64) error {
-	return g.each(func(k Kind, _ storage.SegmentID, data []byte) error {
+// loadCheckpoint adopts the checkpoint in g, if there is one.
+func (r *Recovered) loadCheckpoint(g parsedGroup, noteAt *uint64) error {
+	return g.forEachEntry(func(k Kind, _ storage.SegmentID, data []byte) error {
 		if k != KindCheckpoint {
 			return nil
 		}
-		n, err := parseNote(data)
+		n, err := parseCheckpoint(data)
 		if err == nil && n.From > g.number {
 			err = fmt.Errorf("checkpoint in group %d says that replay begins at %d: %w", g.number, n.From, storage.ErrCorrupt)
 		}
 		if err != nil {
 			return err
 		}
-		r.Note, *noteAt = n, g.number
+		r.Checkpoint, *noteAt = n, g.number
 		return nil
 	})
 }
 
-// sortOut separates files with groups to replay from free files, and positions the writer after the last group.
-func (j *Journal) sortOut(r *Recovered, files []*file) {
+// classifyFiles separates files with groups to replay from free files, and positions the writer after the last group.
+func (j *Journal) classifyFiles(r *Recovered, files []*file) {
 	j.inUse, j.free, j.current = nil, nil, nil
 	for n := r.First; n <= r.Last; n++ {
-		p := r.places[n]
+		p := r.locations[n]
 		f := p.file
 		if f.first == 0 {
 			f.first = n
@@ -308,14 +308,14 @@ type Inspection struct {
 func Inspect(fsys vfs.FS, dir string) (*Inspection, error) {
 	j := &Journal{fs: fsys, dir: dir}
 	j.cfg.setDefaults()
-	names, _, err := j.list()
+	names, _, err := j.listFiles()
 	if err != nil {
 		return nil, err
 	}
 	if len(names) == 0 {
 		return nil, fmt.Errorf("journal %s has no file: %w", dir, fs.ErrNotExist)
 	}
-	r, err := j.read(names, func(name string) (vfs.File, bool, error) {
+	r, err := j.readFiles(names, func(name string) (vfs.File, bool, error) {
 		f, err := fsys.Open(name)
 		return f, false, err
 	})
@@ -332,12 +332,12 @@ func (i *Inspection) Close() error { return i.j.Close() }
 // at Open and does not now is damage.
 func (r *Recovered) Replay(fn func(group uint64, k Kind, id storage.SegmentID, data []byte) error) error {
 	largest := 0
-	for _, p := range r.places {
+	for _, p := range r.locations {
 		largest = max(largest, p.size)
 	}
 	buf := vfs.AlignedBuffer(largest)
 	for n := r.First; n <= r.Last; n++ {
-		p := r.places[n]
+		p := r.locations[n]
 		if _, err := p.file.f.ReadAt(buf[:p.size], p.pos); err != nil && !errors.Is(err, io.EOF) {
 			return fmt.Errorf("read %s: %w", p.file.name, err)
 		}
@@ -345,7 +345,7 @@ func (r *Recovered) Replay(fn func(group uint64, k Kind, id storage.SegmentID, d
 		if !ok || g.number != n {
 			return &DamageError{Missing: n, Newest: r.Last}
 		}
-		err := g.each(func(k Kind, id storage.SegmentID, data []byte) error { return fn(n, k, id, data) })
+		err := g.forEachEntry(func(k Kind, id storage.SegmentID, data []byte) error { return fn(n, k, id, data) })
 		if err != nil {
 			return err
 		}
@@ -356,8 +356,8 @@ func (r *Recovered) Replay(fn func(group uint64, k Kind, id storage.SegmentID, d
 // ID is the journal's random id.
 func (j *Journal) ID() ID { return j.id }
 
-// prepare preallocates files until ctx is done.
-func (j *Journal) prepare(ctx context.Context) {
+// prepareLoop preallocates files until ctx is done.
+func (j *Journal) prepareLoop(ctx context.Context) {
 	for {
 		for ctx.Err() == nil && j.Prepare() {
 		}
@@ -418,21 +418,21 @@ func (j *Journal) leavesReserve() bool {
 // recovery could take for a journal file. A full disk is not final: no entry was in it.
 func (j *Journal) addFile() (err error) {
 	// Calls are sequential: first Open, then prepareLoop. The rename consumes the file number, so an earlier failure leaves no gap. After a transient later failure, such as EMFILE, the next call finishes the job.
-	name := j.named
+	name := j.unopenedFile
 	if name == "" {
 		name = fmt.Sprintf("%08d%s", j.fileSeq+1, fileSuffix)
 		temp := path.Join(j.dir, name+tempSuffix)
 		if err := ignoreMissing(j.fs.Remove(temp)); err != nil { // left by a call whose cleanup failed
 			return fmt.Errorf("prepare %s: %w", name, err)
 		}
-		if err := j.fill(temp); err != nil {
+		if err := j.writeBlankFile(temp); err != nil {
 			return fmt.Errorf("prepare %s: %w", name, errors.Join(err, ignoreMissing(j.fs.Remove(temp))))
 		}
 		if err := j.fs.Rename(temp, path.Join(j.dir, name)); err != nil {
 			return fmt.Errorf("prepare %s: %w", name, err)
 		}
 		j.fileSeq++
-		j.named = name
+		j.unopenedFile = name
 	}
 	full := path.Join(j.dir, name)
 	if err := j.fs.SyncDir(j.dir); err != nil {
@@ -442,7 +442,7 @@ func (j *Journal) addFile() (err error) {
 	if err != nil {
 		return fmt.Errorf("prepare %s: %w", name, err)
 	}
-	j.named = ""
+	j.unopenedFile = ""
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	j.stats.Direct = direct
@@ -458,7 +458,7 @@ func ignoreMissing(err error) error {
 	return err
 }
 
-func (j *Journal) fill(name string) (err error) {
+func (j *Journal) writeBlankFile(name string) (err error) {
 	f, err := j.fs.Create(name)
 	if err != nil {
 		return err

@@ -53,7 +53,7 @@ func (t *Table) Encode(of storage.Slice) ([]byte, error) {
 // Read updates the table from a stored batch. A data batch updates its producer's marks. A table snapshot replaces the table and sets whole. Other control batches are ignored. Errors: storage.ErrNewerFormat, storage.ErrInvalid, and batch decoding errors.
 func (t *Table) Read(of storage.RangeID, h *batch.Header, raw []byte) (whole bool, err error) {
 	if h.Kind != batch.KindControl {
-		t.Note(of, h)
+		t.Record(of, h)
 		return false, nil
 	}
 	var d batch.Decoder
@@ -76,7 +76,7 @@ func (t *Table) Read(of storage.RangeID, h *batch.Header, raw []byte) (whole boo
 	next := NewTable()
 	for b := value[1:]; len(b) > 0; b = b[markBytes:] {
 		le := binary.LittleEndian
-		m := Mark{Fence: b[28]&fence != 0, Epoch: le.Uint32(b[16:]), Sequence: le.Uint64(b[20:]), Slice: storage.Slice{Depth: b[28] &^ fence, Prefix: le.Uint32(b[29:])}, Place: Place{
+		m := Mark{Fence: b[28]&fence != 0, Epoch: le.Uint32(b[16:]), Sequence: le.Uint64(b[20:]), Slice: storage.Slice{Depth: b[28] &^ fence, Prefix: le.Uint32(b[29:])}, Location: Location{
 			Range: storage.RangeID{Topic: of.Topic, Timeline: storage.Timeline(le.Uint64(b[33:])), Seq: le.Uint32(b[41:])},
 			Last:  storage.Offset(le.Uint64(b[45:])), AppendTime: storage.Time(le.Uint64(b[53:])),
 		}}
@@ -84,7 +84,7 @@ func (t *Table) Read(of storage.RangeID, h *batch.Header, raw []byte) (whole boo
 		if !m.Slice.Valid() || id.IsZero() || m.Last > storage.MaxOffset {
 			return false, fmt.Errorf("producer table: mark %+v of %s: %w", m, id, storage.ErrInvalid)
 		}
-		next.put(id, m)
+		next.addMark(id, m)
 	}
 	*t = *next
 	return true, nil

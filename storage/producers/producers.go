@@ -15,17 +15,17 @@ import (
 // Max is the capacity of a table, in marks. A producer has one mark, or several if its latest batch was split. The least recently active producer is evicted first.
 const Max = 16384
 
-// maxOf is enough for a batch that spans all ranges of a topic. The oldest marks are evicted first.
-const maxOf = 4096
+// maxMarksPerProducer is enough for a batch that spans all ranges of a topic. The oldest marks are evicted first.
+const maxMarksPerProducer = 4096
 
 // Join drops producers that were idle for an hour; otherwise snapshots would outweigh the data of a quiet topic. The newest marks are always kept, because clocks can jump.
 const (
-	silentFor = storage.Time(3600e9)
-	atLeast   = 1024
+	idleExpiry        = storage.Time(3600e9)
+	minInheritedMarks = 1024
 )
 
-// Place is where a batch is stored.
-type Place struct {
+// Location is where a batch is stored.
+type Location struct {
 	Range storage.RangeID
 	// Last is the offset of its last record.
 	Last       storage.Offset
@@ -39,7 +39,7 @@ type Mark struct {
 	Slice    storage.Slice
 	Epoch    uint32
 	Sequence uint64
-	Place
+	Location
 }
 
 // Verdict is the result of a duplicate check.
@@ -54,13 +54,13 @@ const (
 	Stale
 	// Fenced means that the producer has written in a newer epoch.
 	Fenced
-	// Partly means that part of the batch may be in the log while the rest is missing or elsewhere. Split it with Halves and classify each part.
-	Partly
+	// PartialDuplicate means that part of the batch may be in the log while the rest is missing or elsewhere. Split it with Halves and classify each part.
+	PartialDuplicate
 )
 
 // Table is the deduplication state of one range. Create it with NewTable or Join.
 type Table struct {
-	of             map[storage.ProducerID]*stream
+	byProducer     map[storage.ProducerID]*stream
 	marks          int
 	oldest, newest *stream
 }
@@ -73,19 +73,19 @@ type stream struct {
 }
 
 // NewTable returns an empty table.
-func NewTable() *Table { return &Table{of: map[storage.ProducerID]*stream{}} }
+func NewTable() *Table { return &Table{byProducer: map[storage.ProducerID]*stream{}} }
 
 // Len is the number of marks.
 func (t *Table) Len() int { return t.marks }
 
-// Judge checks a batch for the table's range against its producer's marks. For a Duplicate, at is the original's location. A batch without a producer ID is New.
-func (t *Table) Judge(h *batch.Header) (v Verdict, at Place) {
-	s := t.of[h.Producer]
+// Classify checks a batch for the table's range against its producer's marks. For a Duplicate, at is the original's location. A batch without a producer ID is New.
+func (t *Table) Classify(h *batch.Header) (v Verdict, at Location) {
+	s := t.byProducer[h.Producer]
 	if s == nil || h.Producer.IsZero() || s.marks[0].Epoch < h.Epoch {
-		return New, Place{}
+		return New, Location{}
 	}
 	if s.marks[0].Epoch > h.Epoch {
-		return Fenced, Place{}
+		return Fenced, Location{}
 	}
 	for i := range s.marks {
 		m := &s.marks[i]
@@ -94,36 +94,36 @@ func (t *Table) Judge(h *batch.Header) (v Verdict, at Place) {
 		}
 		switch {
 		case m.Sequence > h.Sequence:
-			return Stale, Place{}
+			return Stale, Location{}
 		case m.Sequence < h.Sequence:
 		case h.FitsIn(m.Slice):
-			v, at = Duplicate, m.Place
+			v, at = Duplicate, m.Location
 		case v == New:
-			v = Partly
+			v = PartialDuplicate
 		}
 	}
 	return v, at
 }
 
-// Note adds the stamped header of an appended batch. The mark covers only the slice that the batch was split for, because other parts may be missing from the range.
-func (t *Table) Note(of storage.RangeID, h *batch.Header) {
+// Record adds the stamped header of an appended batch. The mark covers only the slice that the batch was split for, because other parts may be missing from the range.
+func (t *Table) Record(of storage.RangeID, h *batch.Header) {
 	if h.Kind != batch.KindData || h.Producer.IsZero() {
 		return
 	}
-	t.put(h.Producer, Mark{Slice: h.Slice, Epoch: h.Epoch, Sequence: h.Sequence,
-		Place: Place{Range: of, Last: h.Base + storage.Offset(h.Records) - 1, AppendTime: h.AppendTime}})
+	t.addMark(h.Producer, Mark{Slice: h.Slice, Epoch: h.Epoch, Sequence: h.Sequence,
+		Location: Location{Range: of, Last: h.Base + storage.Offset(h.Records) - 1, AppendTime: h.AppendTime}})
 }
 
-// put makes m the newest mark.
-func (t *Table) put(id storage.ProducerID, m Mark) {
-	s := t.of[id]
+// addMark makes m the newest mark.
+func (t *Table) addMark(id storage.ProducerID, m Mark) {
+	s := t.byProducer[id]
 	if s == nil {
 		s = &stream{id: id}
-		t.of[id] = s
+		t.byProducer[id] = s
 	} else {
 		t.unlink(s)
 	}
-	t.link(s)
+	t.pushNewest(s)
 	if len(s.marks) > 0 && (s.marks[0].Epoch > m.Epoch || s.marks[0].Epoch == m.Epoch && m.Fence) {
 		return // an old epoch, or a redundant fence
 	}
@@ -132,19 +132,19 @@ func (t *Table) put(id storage.ProducerID, m Mark) {
 	s.marks = slices.DeleteFunc(s.marks, func(o Mark) bool {
 		return o.Epoch < m.Epoch || o.Fence || m.Slice.Covers(o.Slice) && o.Sequence <= m.Sequence
 	})
-	if len(s.marks) == maxOf {
+	if len(s.marks) == maxMarksPerProducer {
 		s.marks = slices.Delete(s.marks, 0, 1)
 	}
 	s.marks = append(s.marks, m)
 	t.marks += len(s.marks)
 	for t.marks > Max && t.oldest != s {
 		t.marks -= len(t.oldest.marks)
-		delete(t.of, t.oldest.id)
+		delete(t.byProducer, t.oldest.id)
 		t.unlink(t.oldest)
 	}
 }
 
-func (t *Table) link(s *stream) {
+func (t *Table) pushNewest(s *stream) {
 	s.older, s.newer = t.newest, nil
 	if t.newest != nil {
 		t.newest.newer = s
@@ -177,7 +177,7 @@ func Join(of storage.Slice, tables ...*Table) *Table {
 	for _, t := range tables {
 		for s := t.oldest; s != nil; s = s.newer {
 			for _, m := range s.marks {
-				m.Fence = m.Fence || !m.Slice.Meets(of)
+				m.Fence = m.Fence || !m.Slice.Overlaps(of)
 				if m.Fence && m.Epoch == 0 {
 					continue // there is no older epoch to fence
 				}
@@ -197,8 +197,8 @@ func Join(of storage.Slice, tables ...*Table) *Table {
 	}
 	out := NewTable()
 	for i, e := range all {
-		if len(all)-i <= atLeast || newest-e.AppendTime <= silentFor {
-			out.put(e.id, e.Mark)
+		if len(all)-i <= minInheritedMarks || newest-e.AppendTime <= idleExpiry {
+			out.addMark(e.id, e.Mark)
 		}
 	}
 	return out

@@ -46,7 +46,7 @@ func decoded(t *testing.T, from *Table, of storage.Slice) *Table {
 		t.Fatalf("%+v, %v", h, err)
 	}
 	out := NewTable()
-	out.Note(storage.RangeID{}, header(99, 0, 1, 0)) // the table stands for all that comes before it
+	out.Record(storage.RangeID{}, header(99, 0, 1, 0)) // the table stands for all that comes before it
 	if whole, err := out.Read(storage.RangeID{}, &h, raw); err != nil || !whole {
 		t.Fatal(whole, err)
 	}
@@ -54,25 +54,25 @@ func decoded(t *testing.T, from *Table, of storage.Slice) *Table {
 }
 
 // A full table also fits in a control batch and round-trips.
-func TestSilentProducersGoFirst(t *testing.T) {
+func TestFullTableEvictsIdleProducers(t *testing.T) {
 	table := NewTable()
 	for i := range uint64(Max) {
-		table.Note(storage.RangeID{}, header(i+1, 0, 7, storage.Offset(2*i)))
+		table.Record(storage.RangeID{}, header(i+1, 0, 7, storage.Offset(2*i)))
 	}
-	table.Note(storage.RangeID{}, header(1, 0, 8, 2*Max)) // it is not silent
-	table.Note(storage.RangeID{}, header(Max+1, 0, 1, 2*Max+2))
+	table.Record(storage.RangeID{}, header(1, 0, 8, 2*Max)) // it is not silent
+	table.Record(storage.RangeID{}, header(Max+1, 0, 1, 2*Max+2))
 	read := decoded(t, table, storage.Slice{})
 	for name, table := range map[string]*Table{"own": table, "read": read, "joined": Join(storage.Slice{}, read)} {
-		if v, at := table.Judge(header(1, 0, 8, 0)); v != Duplicate || at.Last != 2*Max+1 {
+		if v, at := table.Classify(header(1, 0, 8, 0)); v != Duplicate || at.Last != 2*Max+1 {
 			t.Errorf("%s: the one that wrote again: %v at %+v", name, v, at)
 		}
-		if v, _ := table.Judge(header(1, 0, 7, 0)); v != Stale {
+		if v, _ := table.Classify(header(1, 0, 7, 0)); v != Stale {
 			t.Errorf("%s: its batch of before: %v", name, v)
 		}
-		if v, _ := table.Judge(header(2, 0, 7, 0)); v != New || table.Len() != Max {
+		if v, _ := table.Classify(header(2, 0, 7, 0)); v != New || table.Len() != Max {
 			t.Errorf("%s: the silent one: %v of %d", name, v, table.Len())
 		}
-		if v, _ := table.Judge(header(3, 0, 7, 0)); v != Duplicate {
+		if v, _ := table.Classify(header(3, 0, 7, 0)); v != Duplicate {
 			t.Errorf("%s: the next silent one: %v", name, v)
 		}
 	}
@@ -82,15 +82,15 @@ func TestSilentProducersGoFirst(t *testing.T) {
 }
 
 // A busy range keeps all producers, and the newest ones survive any clock jump.
-func TestQuietRangeForgets(t *testing.T) {
+func TestJoinExpiresIdleProducers(t *testing.T) {
 	for name, c := range map[string]struct {
 		between time.Duration // two producers
 		ahead   time.Duration // is the clock set before the last one
 		want    int
 	}{
-		"one a minute":        {between: time.Minute, want: atLeast},
+		"one a minute":        {between: time.Minute, want: minInheritedMarks},
 		"many a second":       {between: time.Millisecond, want: 5000},
-		"a clock that is set": {between: time.Millisecond, ahead: 24 * time.Hour, want: atLeast},
+		"a clock that is set": {between: time.Millisecond, ahead: 24 * time.Hour, want: minInheritedMarks},
 	} {
 		table := NewTable()
 		for i := range uint64(5000) {
@@ -98,31 +98,31 @@ func TestQuietRangeForgets(t *testing.T) {
 			if h.AppendTime = storage.Time(i) * storage.Time(c.between); i == 4999 {
 				h.AppendTime += storage.Time(c.ahead)
 			}
-			table.Note(storage.RangeID{}, h)
+			table.Record(storage.RangeID{}, h)
 		}
 		next := Join(storage.Slice{}, table)
-		if v, _ := next.Judge(header(5001-atLeast, 0, 1, 0)); v != Duplicate || next.Len() != c.want {
+		if v, _ := next.Classify(header(5001-minInheritedMarks, 0, 1, 0)); v != Duplicate || next.Len() != c.want {
 			t.Errorf("%s: %d are known, want %d; the newest: %v", name, next.Len(), c.want, v)
 		}
 	}
 }
 
 // A producer that writes to many slices does not evict others, and keeps its newest marks.
-func TestOneProducerOfManySlices(t *testing.T) {
+func TestMarksPerProducerAreBounded(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	table := NewTable()
-	table.Note(storage.RangeID{}, header(2, 0, 1, 0))
+	table.Record(storage.RangeID{}, header(2, 0, 1, 0))
 	last := header(1, 0, 0, 2)
 	for i := range uint32(Max) {
 		last.Sequence, last.Slice = uint64(i)+1, storage.Slice{Prefix: i, Depth: 15}
 		last.Lowest, last.Highest = last.Slice.First(), last.Slice.Last()
-		table.Note(storage.RangeID{}, last)
+		table.Record(storage.RangeID{}, last)
 	}
 	read := decoded(t, table, storage.Slice{})
-	if v, _ := read.Judge(last); v != Duplicate || read.Len() != maxOf+1 {
+	if v, _ := read.Classify(last); v != Duplicate || read.Len() != maxMarksPerProducer+1 {
 		t.Errorf("the last one: %v of %d", v, read.Len())
 	}
-	if v, _ := read.Judge(header(2, 0, 1, 0)); v != Duplicate {
+	if v, _ := read.Classify(header(2, 0, 1, 0)); v != Duplicate {
 		t.Errorf("another producer: %v", v)
 	}
 }
@@ -135,7 +135,7 @@ func TestFrozenTable(t *testing.T) {
 	for i, s := range []storage.Slice{low, high, {}} {
 		h := header(uint64(i+1), uint32(i), 1<<40, storage.Offset(10*i))
 		h.Slice = s
-		table.Note(of, h)
+		table.Record(of, h)
 	}
 	table = Join(low, table) // of the second one, only the epoch
 	raw, err := table.Encode(low)
@@ -206,8 +206,8 @@ func BenchmarkNote(b *testing.B) {
 	b.ReportAllocs()
 	for i := range uint64(b.N) {
 		h := header(i%1000, 0, i, storage.Offset(i))
-		if v, _ := table.Judge(h); v == New {
-			table.Note(storage.RangeID{}, h)
+		if v, _ := table.Classify(h); v == New {
+			table.Record(storage.RangeID{}, h)
 		}
 	}
 }

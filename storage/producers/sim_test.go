@@ -189,16 +189,16 @@ func (m message) cut(s storage.Slice) (message, bool) {
 
 // take does what a primary does with a batch.
 func (w *world) take(r *simRange, m message) {
-	v, at := r.table.Judge(&m.h)
+	v, at := r.table.Classify(&m.h)
 	switch {
-	case v == Fenced && w.off == anyEpoch, v == Stale && w.off == lateIsNew, v == Partly && w.off == partlyIsNew:
+	case v == Fenced && w.off == anyEpoch, v == Stale && w.off == lateIsNew, v == PartialDuplicate && w.off == partlyIsNew:
 		v = New
-	case v == Partly && w.off == partlyIsDone:
+	case v == PartialDuplicate && w.off == partlyIsDone:
 		w.ack(m)
 		return
 	}
 	switch v {
-	case Partly:
+	case PartialDuplicate:
 		low, high := Halves(&m.h)
 		for _, s := range []storage.Slice{low, high} {
 			part, ok := m.cut(s)
@@ -224,12 +224,12 @@ func (w *world) take(r *simRange, m message) {
 		m.h.Base, m.h.Records, m.h.AppendTime = r.open.base+storage.Offset(len(r.open.entries)), 1, w.clock
 		m.h.Kind = batch.KindData
 		r.open.entries = append(r.open.entries, entry{message: m})
-		r.table.Note(r.id, &m.h)
+		r.table.Record(r.id, &m.h)
 		r.waiting = append(r.waiting, wait{m, r.open, len(r.open.entries) - 1})
 	}
 }
 
-func (w *world) find(at Place) (*simSegment, int) {
+func (w *world) find(at Location) (*simSegment, int) {
 	r := w.all[at.Range.Seq]
 	for _, seg := range append(slices.Clone(r.past), r.open) {
 		if seg != nil && at.Last >= seg.base && at.Last < seg.base+storage.Offset(len(seg.entries)) {
@@ -323,7 +323,7 @@ func (w *world) merge(i int) {
 		return
 	}
 	a, b := w.ranges[i], w.ranges[i+1]
-	if whole, ok := a.slice.With(b.slice); ok {
+	if whole, ok := a.slice.MergeWith(b.slice); ok {
 		w.closeAt(a)
 		w.closeAt(b)
 		w.ranges = slices.Replace(w.ranges, i, i+2, w.newRange(whole, a, b))

@@ -11,7 +11,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/journal"
-	"github.com/malachilog/malachi/storage/rangelog/folder"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/segment"
@@ -31,8 +31,8 @@ func (s *Store) Create(header []byte, done func(error)) error {
 	if s.diskFull.Load() {
 		return fmt.Errorf("open replica: %w", storage.ErrDiskFull)
 	}
-	if most := s.j.MaxNoted(); s.liveCount() >= most-most/16 { // leave room for the stubs that Fence creates
-		return fmt.Errorf("open replica: %w", s.tooMany())
+	if most := s.j.MaxCheckpointSegments(); s.liveCount() >= most-most/16 { // leave room for the stubs that Fence creates
+		return fmt.Errorf("open replica: %w", s.tooManySegmentsError())
 	}
 	return s.create(header, firstReserve, done)
 }
@@ -49,14 +49,14 @@ func (s *Store) create(header []byte, reserve int64, done func(error)) error {
 		return err
 	}
 	if old := s.lookup(h.ID); old != nil {
-		return old.createAgain(header, done)
+		return old.handleRepeatedCreate(header, done)
 	}
-	if err := s.takeName(h.ID); err != nil {
+	if err := s.tryLockName(h.ID); err != nil {
 		return fmt.Errorf("open replica %s: %w", h.ID, err)
 	}
-	defer s.giveName(h.ID)
+	defer s.unlockName(h.ID)
 	if old := s.lookup(h.ID); old != nil { // created concurrently
-		return old.createAgain(header, done)
+		return old.handleRepeatedCreate(header, done)
 	}
 	raw := append([]byte(nil), header...)
 	h, _, err = segment.ParseHeader(raw) // a header's slices alias its bytes
@@ -64,33 +64,33 @@ func (s *Store) create(header []byte, reserve int64, done func(error)) error {
 		return fmt.Errorf("open replica: %w", err)
 	}
 	r := newReplica(h, raw)
-	if err := s.makeFile(r, max(reserve, int64(len(raw)))); err != nil {
+	if err := s.initFile(r, max(reserve, int64(len(raw)))); err != nil {
 		return fmt.Errorf("open replica %s: %w", h.ID, err)
 	}
 	if err := s.queueOpen(r, done); err != nil {
-		return fmt.Errorf("open replica %s: %w", h.ID, errors.Join(err, s.forgetUnopened(r)))
+		return fmt.Errorf("open replica %s: %w", h.ID, errors.Join(err, s.discardUnopened(r)))
 	}
 	return nil
 }
 
-// tooMany reports that another segment would not fit in a checkpoint.
-func (s *Store) tooMany() error {
+// tooManySegmentsError reports that another segment would not fit in a checkpoint.
+func (s *Store) tooManySegmentsError() error {
 	return fmt.Errorf("this broker has reached its limit of %d open segments: use fewer topics or ranges, or add brokers: %w", s.liveCount(), storage.ErrOverloaded)
 }
 
 // queueOpen registers the replica and queues its open entry atomically, so that no append can precede it.
 func (s *Store) queueOpen(r *replica, done func(error)) error {
 	s.mu.Lock()
-	if len(s.replicas) >= s.j.MaxNoted() {
+	if len(s.replicas) >= s.j.MaxCheckpointSegments() {
 		s.mu.Unlock()
-		return s.tooMany()
+		return s.tooManySegmentsError()
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	s.replicas[r.id] = r
 	s.mu.Unlock()
 	err := s.j.Append(journal.Entry{Kind: journal.KindOpen, Segment: r.id, Data: r.raw, Done: func(err error) {
-		r.barrier(storage.EndBefore(r.header.Base), err)
+		r.markDurable(storage.EndBefore(r.header.Base), err)
 		done(err)
 	}})
 	if err != nil {
@@ -99,9 +99,9 @@ func (s *Store) queueOpen(r *replica, done func(error)) error {
 	return err
 }
 
-// forgetUnopened removes a replica whose open entry was rejected. This is safe because no entry refers to it and the caller created its file.
-func (s *Store) forgetUnopened(r *replica) error {
-	return errors.Join(s.retire(r), ignoreMissing(s.fs.Remove(r.name)))
+// discardUnopened removes a replica whose open entry was rejected. This is safe because no entry refers to it and the caller created its file.
+func (s *Store) discardUnopened(r *replica) error {
+	return errors.Join(s.closeReplica(r), ignoreMissing(s.fs.Remove(r.name)))
 }
 
 func ignoreMissing(err error) error {
@@ -114,11 +114,11 @@ func ignoreMissing(err error) error {
 // newReplica returns an empty replica. It retains raw.
 func newReplica(h segment.Header, raw []byte) *replica {
 	t := segment.NewTally(h, len(raw))
-	return &replica{admin: make(chan struct{}, 1), id: h.ID, header: h, raw: raw, name: folder.FileName(h.ID),
+	return &replica{admin: make(chan struct{}, 1), id: h.ID, header: h, raw: raw, name: layout.FileName(h.ID),
 		m: replication.NewReplica(h.Base), queuedPos: t.Pos, tally: t}
 }
 
-func (r *replica) createAgain(header []byte, done func(error)) error {
+func (r *replica) handleRepeatedCreate(header []byte, done func(error)) error {
 	r.mu.Lock()
 	switch {
 	case r.m.State() == replication.StateDropped:
@@ -140,8 +140,8 @@ func (r *replica) createAgain(header []byte, done func(error)) error {
 	return nil
 }
 
-// makeFile creates the file and writes its header, without fsync. Called with the name locked.
-func (s *Store) makeFile(r *replica, reserve int64) error {
+// initFile creates the file and writes its header, without fsync. Called with the name locked.
+func (s *Store) initFile(r *replica, reserve int64) error {
 	f, err := s.newFile(r)
 	if err != nil {
 		return err
@@ -150,15 +150,15 @@ func (s *Store) makeFile(r *replica, reserve int64) error {
 		_, err = f.WriteAt(r.raw, 0)
 	}
 	if err != nil {
-		return errors.Join(s.judge(err), f.Close(), ignoreMissing(s.fs.Remove(r.name)))
+		return errors.Join(s.handleIOError(err), f.Close(), ignoreMissing(s.fs.Remove(r.name)))
 	}
 	r.file = s.files.Add(r.name, f, true)
 	r.reserved.Store(reserve)
 	s.mu.Lock()
 	for d := path.Dir(r.name); d != "."; d = path.Dir(d) {
-		s.newNames[d] = struct{}{}
+		s.unsyncedDirs[d] = struct{}{}
 	}
-	s.newNames["."] = struct{}{}
+	s.unsyncedDirs["."] = struct{}{}
 	s.mu.Unlock()
 	return nil
 }
@@ -167,13 +167,13 @@ func (s *Store) newFile(r *replica) (vfs.File, error) {
 	s.dirMu.Lock()
 	defer s.dirMu.Unlock()
 	if err := s.fs.MkdirAll(path.Dir(r.name)); err != nil {
-		return nil, s.judge(err)
+		return nil, s.handleIOError(err)
 	}
 	f, err := s.files.Open(s.fs.Create, r.name)
 	if errors.Is(err, fs.ErrExist) {
 		return s.reuseFile(r)
 	}
-	return f, s.judge(err)
+	return f, s.handleIOError(err)
 }
 
 // reuseFile opens an existing file that the journal does not know. It reuses the file only if it holds at most a header, as left by a failed open. Any other file is preserved: it is a sealed segment, possibly with a corrupt footer, or a dropped one awaiting removal.
@@ -184,12 +184,12 @@ func (s *Store) reuseFile(r *replica) (vfs.File, error) {
 	}
 	size, err := f.Size()
 	if err == nil && size > int64(len(r.raw)) {
-		if err = s.notLiveFile(r.id); err == nil {
+		if err = s.checkSealedFile(r.id); err == nil {
 			err = storage.ErrSealed
 		}
 	}
 	if err == nil {
-		err = s.judge(f.Truncate(0))
+		err = s.handleIOError(f.Truncate(0))
 	}
 	if err != nil {
 		return nil, errors.Join(err, f.Close())
@@ -197,8 +197,8 @@ func (s *Store) reuseFile(r *replica) (vfs.File, error) {
 	return f, nil
 }
 
-// notLiveFile returns storage.ErrDamaged unless the segment's file opens as a sealed segment.
-func (s *Store) notLiveFile(id storage.SegmentID) error {
+// checkSealedFile returns storage.ErrDamaged unless the segment's file opens as a sealed segment.
+func (s *Store) checkSealedFile(id storage.SegmentID) error {
 	f, err := reader.Open(s.fs, id)
 	if err != nil {
 		return fmt.Errorf("%w: an unexpected segment file already exists: %w", storage.ErrDamaged, err)
@@ -210,17 +210,17 @@ func (s *Store) notLiveFile(id storage.SegmentID) error {
 //
 // A returned error means that nothing was queued: storage.ErrGap, ErrFenced, ErrSealed, ErrUnknownSegment, ErrStaleBoot (opened before a restart), ErrDamaged, ErrDiskFull, ErrOverloaded, ErrUnavailable (being opened or sealed), ErrStorageFailed, ErrCorrupt, ErrInvalid.
 func (s *Store) Append(id storage.SegmentID, h *batch.Header, b []byte, done func(error)) error {
-	return s.extend(id, replication.FromPrimary, h, b, done, s.grow)
+	return s.appendBatch(id, replication.FromPrimary, h, b, done, s.awaitReservation)
 }
 
 // AppendInRoom is Append for callers that hold a lock: it does no I/O, and returns ErrNoRoom where the segment's file has no room for the batch.
 func (s *Store) AppendInRoom(id storage.SegmentID, h *batch.Header, b []byte, done func(error)) error {
-	return s.extend(id, replication.FromPrimary, h, b, done, func(*replica, int64) error { return ErrNoRoom })
+	return s.appendBatch(id, replication.FromPrimary, h, b, done, func(*replica, int64) error { return ErrNoRoom })
 }
 
 // MakeRoom preallocates n bytes after the queued data. A concurrent append may use them first. Errors: storage.ErrDiskFull, ErrOverloaded (slow or hung disk), ErrStorageFailed, and those for a segment that is not live.
 func (s *Store) MakeRoom(id storage.SegmentID, n int) error {
-	r, err := s.live(id)
+	r, err := s.lookupLive(id)
 	if err != nil {
 		return fmt.Errorf("reserve space: %w", err)
 	}
@@ -230,25 +230,25 @@ func (s *Store) MakeRoom(id storage.SegmentID, n int) error {
 	if need <= r.reserved.Load() {
 		return nil
 	}
-	if err := s.grow(r, need); err != nil {
+	if err := s.awaitReservation(r, need); err != nil {
 		return fmt.Errorf("reserve space in %s: %w", id, err)
 	}
 	return nil
 }
 
-// Recovered is Append for a batch that the seal protocol copies to a fenced replica.
-func (s *Store) Recovered(id storage.SegmentID, h *batch.Header, b []byte, done func(error)) error {
-	return s.extend(id, replication.FromPass, h, b, done, s.grow)
+// AppendRecovered is Append for a batch that the seal protocol copies to a fenced replica.
+func (s *Store) AppendRecovered(id storage.SegmentID, h *batch.Header, b []byte, done func(error)) error {
+	return s.appendBatch(id, replication.FromSealer, h, b, done, s.awaitReservation)
 }
 
-func (s *Store) extend(id storage.SegmentID, from replication.Origin, h *batch.Header, b []byte, done func(error), grow func(*replica, int64) error) error {
-	if err := verified(h, b); err != nil {
+func (s *Store) appendBatch(id storage.SegmentID, from replication.Origin, h *batch.Header, b []byte, done func(error), grow func(*replica, int64) error) error {
+	if err := verifyBatch(h, b); err != nil {
 		return fmt.Errorf("append to %s: %w", id, err)
 	}
 	if err := s.Failed(); err != nil { // retries are not acknowledged either
 		return fmt.Errorf("append to %s: %w", id, err)
 	}
-	r, err := s.live(id)
+	r, err := s.lookupLive(id)
 	if err != nil {
 		return fmt.Errorf("append: %w", err)
 	}
@@ -256,7 +256,7 @@ func (s *Store) extend(id storage.SegmentID, from replication.Origin, h *batch.H
 		return fmt.Errorf("append to %s: %w", id, storage.ErrDiskFull)
 	}
 	for {
-		need, err := s.tryExtend(r, from, h, b, done)
+		need, err := s.tryAppendBatch(r, from, h, b, done)
 		if err == nil && need > 0 {
 			err = grow(r, need)
 		} else if err == nil {
@@ -268,7 +268,7 @@ func (s *Store) extend(id storage.SegmentID, from replication.Origin, h *batch.H
 	}
 }
 
-func verified(h *batch.Header, b []byte) error {
+func verifyBatch(h *batch.Header, b []byte) error {
 	got, err := batch.Verify(b)
 	if err == nil && got != *h {
 		err = fmt.Errorf("header does not match the batch: %w", storage.ErrInvalid)
@@ -276,12 +276,12 @@ func verified(h *batch.Header, b []byte) error {
 	return err
 }
 
-// tryExtend queues the batch, or returns the file size that must be preallocated first.
-func (s *Store) tryExtend(r *replica, from replication.Origin, h *batch.Header, b []byte, done func(error)) (need int64, err error) {
+// tryAppendBatch queues the batch, or returns the file size that must be preallocated first.
+func (s *Store) tryAppendBatch(r *replica, from replication.Origin, h *batch.Header, b []byte, done func(error)) (need int64, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	end := h.End()
-	step, err := r.m.Take(from, h.Base, end)
+	step, err := r.m.CheckAppend(from, h.Base, end)
 	if err != nil {
 		return 0, err
 	}
@@ -294,11 +294,11 @@ func (s *Store) tryExtend(r *replica, from replication.Origin, h *batch.Header, 
 		return pos, nil
 	}
 	kind := journal.KindAppend
-	if from == replication.FromPass {
+	if from == replication.FromSealer {
 		kind = journal.KindRecovered
 	}
 	err = s.j.Append(journal.Entry{Kind: kind, Segment: r.id, Data: b, Done: func(err error) {
-		r.barrier(end, err)
+		r.markDurable(end, err)
 		done(err)
 	}})
 	if err != nil {
@@ -320,8 +320,8 @@ func (r *replica) whenDurable(end storage.End, done func(error)) {
 	r.mu.Lock()
 }
 
-// barrier advances the durable end and completes the waiters it covers, or fails them all if err is set. The journal's writer calls it in order.
-func (r *replica) barrier(end storage.End, err error) {
+// markDurable advances the durable end and completes the waiters it covers, or fails them all if err is set. The journal's writer calls it in order.
+func (r *replica) markDurable(end storage.End, err error) {
 	r.mu.Lock()
 	if err == nil {
 		r.m.Barrier(end)
@@ -342,30 +342,30 @@ func (r *replica) barrier(end storage.End, err error) {
 	}
 }
 
-// growth is a preallocation in progress.
-type growth struct {
+// reservation is a preallocation in progress.
+type reservation struct {
 	began time.Time
 	done  chan struct{}
 	err   error // once done is closed
 }
 
-// grow preallocates up to need, or waits for the preallocation in progress. It returns storage.ErrOverloaded once that has taken ReserveTimeout.
-func (s *Store) grow(r *replica, need int64) error {
+// awaitReservation preallocates up to need, or waits for the preallocation in progress. It returns storage.ErrOverloaded once that has taken ReserveTimeout.
+func (s *Store) awaitReservation(r *replica, need int64) error {
 	r.mu.Lock()
-	g := r.growth
+	g := r.reservation
 	if g == nil {
-		g = &growth{began: time.Now(), done: make(chan struct{})}
-		r.growth = g
+		g = &reservation{began: time.Now(), done: make(chan struct{})}
+		r.reservation = g
 		go func() { // outlives the call only if the disk hangs, which cannot be canceled
 			g.err = s.reserveUpTo(r, need)
 			r.mu.Lock()
-			r.growth = nil
+			r.reservation = nil
 			r.mu.Unlock()
 			close(g.done)
 		}()
 	}
 	r.mu.Unlock()
-	patience := cmp.Or(s.cfg.RoomPatience, 2*time.Second)
+	patience := cmp.Or(s.cfg.ReserveTimeout, 2*time.Second)
 	late := time.NewTimer(time.Until(g.began.Add(patience)))
 	defer late.Stop()
 	select {
@@ -398,7 +398,7 @@ func (s *Store) reserveUpTo(r *replica, need int64) error {
 			break
 		}
 	}
-	return s.judge(err)
+	return s.handleIOError(err)
 }
 
 // allocate preallocates the file from have to want. Only the seal protocol, which recovers acknowledged data, may use the disk reserve. Free space is checked on every call, because a fast disk can fill gigabytes between periodic checks.
@@ -410,7 +410,7 @@ func (s *Store) allocate(r *replica, have, want int64) error {
 		n := want - have
 		defer s.reserving.Add(-n)
 		if s.reserving.Add(n); !s.leavesReserve() {
-			s.wanting.Store(n)
+			s.refusedBytes.Store(n)
 			return fmt.Errorf("only the disk reserve is free: %w", vfs.ErrNoSpace)
 		}
 	}

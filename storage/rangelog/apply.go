@@ -33,7 +33,7 @@ func (s *Store) Run(ctx context.Context) error {
 	applied := make(chan struct{})
 	wg.Go(func() {
 		defer close(applied)
-		s.apply(applyCtx, due)
+		s.applyLoop(applyCtx, due)
 	})
 	err := s.j.Run(ctx) // returns when all that was queued is durable, or has failed
 	stopApply()
@@ -48,14 +48,14 @@ func (s *Store) Run(ctx context.Context) error {
 	return err
 }
 
-// apply applies durable commit groups until ctx is done or the journal fails.
-func (s *Store) apply(ctx context.Context, due chan<- struct{}) {
+// applyLoop applies durable commit groups until ctx is done or the journal fails.
+func (s *Store) applyLoop(ctx context.Context, due chan<- struct{}) {
 	for {
 		g, err := s.j.Next(ctx)
 		if err != nil {
 			return // ctx, or the failure that Run returns
 		}
-		if err := s.give(g); err != nil {
+		if err := s.applyEntries(g); err != nil {
 			s.fail(err)
 			return
 		}
@@ -84,15 +84,15 @@ func (s *Store) ApplyGroup() (bool, error) {
 	if err != nil || !ok {
 		return false, err
 	}
-	if err := s.give(g); err != nil {
+	if err := s.applyEntries(g); err != nil {
 		s.fail(err)
 		return false, err
 	}
 	return true, nil
 }
 
-// give applies one commit group to the segment files, coalescing small appends.
-func (s *Store) give(g journal.Group) error {
+// applyEntries applies one commit group to the segment files, coalescing small appends.
+func (s *Store) applyEntries(g journal.Group) error {
 	s.applyMu.Lock()
 	defer s.applyMu.Unlock()
 	var touched []*replica
@@ -101,7 +101,7 @@ func (s *Store) give(g journal.Group) error {
 		if e.Kind == journal.KindCheckpoint {
 			continue
 		}
-		s.news = true
+		s.changedSinceCheckpoint = true
 		r := s.lookup(e.Segment)
 		if r == nil && e.Kind == journal.KindDropped {
 			continue // a sealed segment or an orphaned file
@@ -120,7 +120,7 @@ func (s *Store) give(g journal.Group) error {
 				return err
 			}
 			runs[r] = nil
-			if err := s.applyOther(r, e); err != nil {
+			if err := s.applyControlEntry(r, e); err != nil {
 				return err
 			}
 		}
@@ -168,19 +168,19 @@ func (s *Store) applyBytes(r *replica, data []byte) error {
 	if damaged != nil {
 		return nil // an earlier truncation failed; preserve the file
 	}
-	err := s.insist(func() error {
+	err := s.retryWhileOutOfDescriptors(func() error {
 		_, err := r.file.WriteAt(data, pos)
 		return err
 	})
 	if err != nil {
 		return fmt.Errorf("write %s: %w", r.name, err)
 	}
-	s.wrote(r, pos, pos+int64(len(data)))
-	return r.show(data)
+	s.trackWriteback(r, pos, pos+int64(len(data)))
+	return r.publishBatches(data)
 }
 
-// show adds batches that are in the file to the tally and wakes readers.
-func (r *replica) show(data []byte) error {
+// publishBatches adds batches that are in the file to the tally and wakes readers.
+func (r *replica) publishBatches(data []byte) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for len(data) > 0 {
@@ -194,12 +194,12 @@ func (r *replica) show(data []byte) error {
 		data = data[h.Size():]
 	}
 	r.dirty = true
-	r.wake()
+	r.notifyWatchers()
 	return nil
 }
 
-// applyOther applies an open, fence, cut, sealed or dropped entry.
-func (s *Store) applyOther(r *replica, e journal.Entry) error {
+// applyControlEntry applies an open, fence, cut, sealed or dropped entry.
+func (s *Store) applyControlEntry(r *replica, e journal.Entry) error {
 	if e.Kind == journal.KindCut {
 		end, err := journal.ParseCut(e.Data)
 		if err != nil {
@@ -217,7 +217,7 @@ func (s *Store) applyOther(r *replica, e journal.Entry) error {
 	case journal.KindSealed, journal.KindDropped:
 		r.live, r.endApplied = false, true
 	}
-	r.wake()
+	r.notifyWatchers()
 	return nil
 }
 
@@ -229,16 +229,16 @@ func (s *Store) applyCut(r *replica, end storage.End) error {
 	var err error
 	if t == nil || t.End != end { // at replay
 		var found segment.Tally
-		err = s.insist(func() (err error) {
+		err = s.retryWhileOutOfDescriptors(func() (err error) {
 			found, err = r.tallyAt(end)
 			return err
 		})
 		t = &found
 	}
 	if err == nil {
-		err = s.insist(func() error { return r.cutFile(t) })
+		err = s.retryWhileOutOfDescriptors(func() error { return r.truncateFile(t) })
 	} else if errors.Is(err, storage.ErrCorrupt) {
-		s.damage(r, fmt.Errorf("truncate to %d: %w", end, err))
+		s.markDamaged(r, fmt.Errorf("truncate to %d: %w", end, err))
 		err = nil
 	}
 	if err != nil {
@@ -247,18 +247,18 @@ func (s *Store) applyCut(r *replica, end storage.End) error {
 	r.mu.Lock()
 	r.cutTo = nil
 	r.m.CutDone()
-	r.wake()
+	r.notifyWatchers()
 	r.mu.Unlock()
 	return nil
 }
 
-// damage records known damage of a replica.
-func (s *Store) damage(r *replica, err error) {
+// markDamaged records known damage of a replica.
+func (s *Store) markDamaged(r *replica, err error) {
 	s.log.Error("replica is damaged; excluding it from reads and seal quorums", "segment", r.id.String(), "error", err)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.m.Damage(err)
-	r.wake()
+	r.notifyWatchers()
 }
 
 // tallyAt reads the file from the front and gives the tally of the batches below end, all verified. storage.ErrCorrupt if one does not
@@ -287,14 +287,14 @@ func (r *replica) tallyAt(end storage.End) (segment.Tally, error) {
 	return t, nil
 }
 
-// cutFile truncates the file to t's length, blocking reads meanwhile.
-func (r *replica) cutFile(t *segment.Tally) error {
+// truncateFile truncates the file to t's length, blocking reads meanwhile.
+func (r *replica) truncateFile(t *segment.Tally) error {
 	r.ioMu.Lock()
 	defer r.ioMu.Unlock()
 	if err := r.file.Truncate(t.Pos); err != nil {
 		return fmt.Errorf("truncate %s: %w", r.name, err)
 	}
-	r.hints.Forget()
+	r.hints.Reset()
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.tally, r.dirty = *t, true
@@ -341,20 +341,20 @@ func (s *Store) Checkpoint(done func(error)) (bool, error) {
 	if err := s.Failed(); err != nil { // an fsync after a failed one cannot be trusted (INV-D8)
 		return false, err
 	}
-	if n, most := s.liveCount(), s.j.MaxNoted(); n > most { // fail before the expensive fsyncs
+	if n, most := s.liveCount(), s.j.MaxCheckpointSegments(); n > most { // fail before the expensive fsyncs
 		return false, fmt.Errorf("checkpoint of %d open segments, limit %d: %w", n, most, storage.ErrTooLarge)
 	}
 	if s.checkpointing.Swap(true) {
 		return false, nil
 	}
-	note, work := s.takeNote()
+	note, work := s.captureCheckpoint()
 	if work == nil {
 		s.checkpointing.Store(false)
 		return false, nil
 	}
 	err := s.syncWork(work)
-	if err != nil && passes(err) {
-		s.noteAgain(work)
+	if err != nil && isOutOfDescriptors(err) {
+		s.requeueUnsynced(work)
 		s.checkpointing.Store(false)
 		return false, fmt.Errorf("checkpoint: %w", err)
 	}
@@ -372,7 +372,7 @@ func (s *Store) Checkpoint(done func(error)) (bool, error) {
 	if err != nil {
 		s.checkpointing.Store(false)
 		s.applyMu.Lock()
-		s.news = true
+		s.changedSinceCheckpoint = true
 		s.applyMu.Unlock()
 		return false, fmt.Errorf("checkpoint: %w", err)
 	}
@@ -391,22 +391,22 @@ type unsynced struct {
 	dirs  []string
 }
 
-// takeNote snapshots all live segments as of commit group s.applied. The second result is nil if nothing changed.
-func (s *Store) takeNote() (journal.Note, *unsynced) {
+// captureCheckpoint snapshots all live segments as of commit group s.applied. The second result is nil if nothing changed.
+func (s *Store) captureCheckpoint() (journal.Checkpoint, *unsynced) {
 	s.applyMu.Lock()
 	defer s.applyMu.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	note := journal.Note{From: s.applied + 1}
-	if !s.news {
+	note := journal.Checkpoint{From: s.applied + 1}
+	if !s.changedSinceCheckpoint {
 		return note, nil
 	}
-	s.news = false
+	s.changedSinceCheckpoint = false
 	work := &unsynced{}
 	for _, r := range s.replicas {
 		r.mu.Lock()
 		if r.live {
-			note.Segments = append(note.Segments, r.note())
+			note.Segments = append(note.Segments, r.checkpointState())
 		}
 		if r.dirty {
 			r.dirty = false
@@ -414,25 +414,25 @@ func (s *Store) takeNote() (journal.Note, *unsynced) {
 		}
 		r.mu.Unlock()
 	}
-	for d := range s.newNames {
+	for d := range s.unsyncedDirs {
 		work.dirs = append(work.dirs, d)
 	}
-	clear(s.newNames)
-	sortNotes(note.Segments)
+	clear(s.unsyncedDirs)
+	sortCheckpointSegments(note.Segments)
 	sort.Slice(work.files, func(a, b int) bool { return work.files[a].name < work.files[b].name })
 	sort.Strings(work.dirs)
 	return note, work
 }
 
-// noteAgain defers the fsyncs of a failed checkpoint to the next one.
-func (s *Store) noteAgain(w *unsynced) {
+// requeueUnsynced defers the fsyncs of a failed checkpoint to the next one.
+func (s *Store) requeueUnsynced(w *unsynced) {
 	s.applyMu.Lock()
 	defer s.applyMu.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.news = true
+	s.changedSinceCheckpoint = true
 	for _, d := range w.dirs {
-		s.newNames[d] = struct{}{}
+		s.unsyncedDirs[d] = struct{}{}
 	}
 	for _, r := range w.files {
 		r.mu.Lock()
@@ -441,9 +441,9 @@ func (s *Store) noteAgain(w *unsynced) {
 	}
 }
 
-// note returns the replica's checkpoint entry. Called with mu held.
-func (r *replica) note() journal.SegmentNote {
-	return journal.SegmentNote{ID: r.id, End: r.tally.End, Pos: r.tally.Pos, Digest: r.tally.Digest,
+// checkpointState returns the replica's checkpoint entry. Called with mu held.
+func (r *replica) checkpointState() journal.SegmentCheckpoint {
+	return journal.SegmentCheckpoint{ID: r.id, End: r.tally.End, Pos: r.tally.Pos, Digest: r.tally.Digest,
 		Fenced: r.fenceApplied, Damaged: r.m.Damaged() != nil}
 }
 
@@ -457,7 +457,7 @@ func (s *Store) syncWork(w *unsynced) error {
 		err := s.fs.SyncFS(".")
 		if err == nil {
 			for i, r := range w.files {
-				r.liveFile().Durable(changes[i])
+				r.liveFile().MarkDurable(changes[i])
 			}
 			return nil
 		}
@@ -503,8 +503,8 @@ func (s *Store) syncDir(d string) error {
 	return nil
 }
 
-// syncNames fsyncs every directory from the file's parent up to the store's root.
-func (s *Store) syncNames(name string) error {
+// syncParentDirs fsyncs every directory from the file's parent up to the store's root.
+func (s *Store) syncParentDirs(name string) error {
 	for d := path.Dir(name); ; d = path.Dir(d) {
 		if err := s.syncDir(d); err != nil {
 			return err

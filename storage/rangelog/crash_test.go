@@ -17,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/journal"
-	"github.com/malachilog/malachi/storage/rangelog/folder"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/segment"
 	"github.com/malachilog/malachi/storage/vfs"
 	"github.com/malachilog/malachi/storage/vfs/faultfs"
@@ -216,7 +216,7 @@ func (c *script) extend(id storage.SegmentID, records, valueBytes int) {
 	h, b := testBatch(c.t, st.end.Next(), records, valueBytes)
 	kind := c.s.Append
 	if st.phase == phaseFenced {
-		kind = c.s.Recovered
+		kind = c.s.AppendRecovered
 	}
 	n := c.w.push(id, st.with(h, b))
 	if !c.check(kind(id, h, b, c.acks(n))) { // refused: it never was
@@ -303,7 +303,7 @@ func (c *script) busyCheckpoint(ids ...storage.SegmentID) {
 	}
 	syncs := 0
 	c.fs.Inject(func(op faultfs.Op) error {
-		if op.Kind != faultfs.Sync && op.Kind != faultfs.SyncDir || !bytes.HasPrefix([]byte(op.Name), []byte(folder.SegmentsDir)) {
+		if op.Kind != faultfs.Sync && op.Kind != faultfs.SyncDir || !bytes.HasPrefix([]byte(op.Name), []byte(layout.SegmentsDir)) {
 			return nil
 		}
 		if syncs++; syncs == 2 { // the first file is synced, the rest is not
@@ -580,7 +580,7 @@ func holdsSegment(s *Store, id storage.SegmentID, st segState) error {
 		return nil // its file may be there or not
 	case phaseSealed:
 		t := tallyOf(st)
-		return sameFile(s.fs, folder.FileName(id), append(slices.Clone(st.bytes), t.Footer()...))
+		return sameFile(s.fs, layout.FileName(id), append(slices.Clone(st.bytes), t.Footer()...))
 	}
 	switch {
 	case r == nil:
@@ -590,7 +590,7 @@ func holdsSegment(s *Store, id storage.SegmentID, st segState) error {
 	case r.tally.End != st.end || r.tally.Digest != st.digest || r.tally.Pos != int64(len(st.bytes)):
 		return fmt.Errorf("it ends at %d with %x, not at %d with %x", r.tally.End, r.tally.Digest, st.end, st.digest)
 	}
-	return sameFile(s.fs, folder.FileName(id), st.bytes)
+	return sameFile(s.fs, layout.FileName(id), st.bytes)
 }
 
 func tallyOf(st segState) segment.Tally {

@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
-	"github.com/malachilog/malachi/storage/rangelog/folder"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/vfs/faultfs"
 	"github.com/malachilog/malachi/storage/vfs/memfs"
@@ -261,7 +261,7 @@ func TestClientsLeaveTheReserve(t *testing.T) {
 }
 
 // The disk fills before the periodic check notices, so preallocations fail with ENOSPC.
-func TestDiskFullMet(t *testing.T) {
+func TestAllocationHitsFullDisk(t *testing.T) {
 	inv.Covers(t, "INV-R7")
 	synctest.Test(t, func(t *testing.T) {
 		c := newScript(t, true)
@@ -348,7 +348,7 @@ func TestJournalCap(t *testing.T) {
 					st = c.w.now(segB)
 					h, b := testBatch(t, st.end.Next(), 1, 2000)
 					i := c.w.push(segB, st.with(h, b))
-					if err = c.s.Recovered(segB, h, b, c.acks(i)); err != nil {
+					if err = c.s.AppendRecovered(segB, h, b, c.acks(i)); err != nil {
 						c.w.states = c.w.states[:i]
 					}
 					c.flush()
@@ -368,8 +368,8 @@ func TestJournalCap(t *testing.T) {
 	})
 }
 
-// TestAppendsGoOnDuringACheckpoint blocks a checkpoint in its sync: appends are made durable, applied and read meanwhile.
-func TestAppendsGoOnDuringACheckpoint(t *testing.T) {
+// TestAppendsContinueDuringCheckpoint blocks a checkpoint in its sync: appends are made durable, applied and read meanwhile.
+func TestAppendsContinueDuringCheckpoint(t *testing.T) {
 	inv.Covers(t, "INV-D14")
 	fs := faultfs.New(memfs.New(memfs.Options{Direct: true}))
 	s := openStore(t, fs)
@@ -378,7 +378,7 @@ func TestAppendsGoOnDuringACheckpoint(t *testing.T) {
 	appendBatch(t, s, segA, 0, 2)
 	entered, release := make(chan struct{}), make(chan struct{})
 	fs.Inject(func(op faultfs.Op) error {
-		if op.Kind == faultfs.Sync && op.Name == folder.FileName(segA) {
+		if op.Kind == faultfs.Sync && op.Name == layout.FileName(segA) {
 			select {
 			case entered <- struct{}{}:
 				<-release
@@ -450,7 +450,7 @@ func waitWritten(t testing.TB, s *Store, id storage.SegmentID, end storage.End) 
 }
 
 // A failed segment write fails the store and all waiting callers.
-func TestFollowerFailureEndsAppends(t *testing.T) {
+func TestSegmentWriteFailureStopsAppends(t *testing.T) {
 	inv.Covers(t, "INV-D8")
 	fs := faultfs.New(memfs.New(memfs.Options{Direct: true}))
 	failed := make(chan error, 1)
@@ -462,7 +462,7 @@ func TestFollowerFailureEndsAppends(t *testing.T) {
 	go func() { ran <- s.Run(t.Context()) }()
 	create(t, s, segA, 0)
 	fs.Inject(func(op faultfs.Op) error {
-		if op.Kind == faultfs.Write && op.Name == folder.FileName(segA) {
+		if op.Kind == faultfs.Write && op.Name == layout.FileName(segA) {
 			return syscall.EIO
 		}
 		return nil

@@ -10,7 +10,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/rangelog/folder"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/vfs/faultfs"
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
@@ -23,7 +23,7 @@ func TestHangingReservation(t *testing.T) {
 		back := make(chan struct{})
 		fs := faultfs.New(memfs.New(memfs.Options{Direct: true}))
 		fs.Inject(func(op faultfs.Op) error {
-			if op.Kind == faultfs.Allocate && strings.HasPrefix(op.Name, folder.SegmentsDir) && hangs.Load() {
+			if op.Kind == faultfs.Allocate && strings.HasPrefix(op.Name, layout.SegmentsDir) && hangs.Load() {
 				<-back
 			}
 			return nil

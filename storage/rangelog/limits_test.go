@@ -12,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
-	"github.com/malachilog/malachi/storage/rangelog/folder"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/segment"
 	"github.com/malachilog/malachi/storage/vfs"
 	"github.com/malachilog/malachi/storage/vfs/faultfs"
@@ -160,7 +160,7 @@ func fewFiles(t *testing.T, limit int) {
 	open, most := 0, 0
 	fs.Inject(func(op faultfs.Op) error {
 		switch {
-		case len(op.Name) < len(folder.SegmentsDir) || op.Name[:len(folder.SegmentsDir)] != folder.SegmentsDir:
+		case len(op.Name) < len(layout.SegmentsDir) || op.Name[:len(layout.SegmentsDir)] != layout.SegmentsDir:
 		case op.Kind == faultfs.Create || op.Kind == faultfs.OpenWrite:
 			open++
 			most = max(most, open)
@@ -240,12 +240,12 @@ func fewFiles(t *testing.T, limit int) {
 }
 
 // A directory from an earlier build that exceeds the limit still opens, and recovers as segments are sealed.
-func TestMoreSegmentsThanANoteHolds(t *testing.T) {
+func TestOpenSegmentsAreLimitedByCheckpointSize(t *testing.T) {
 	inv.Covers(t, "INV-R15")
 	synctest.Test(t, func(t *testing.T) {
 		c := newScript(t, true)
 		c.open()
-		most := c.s.j.MaxNoted()
+		most := c.s.j.MaxCheckpointSegments()
 		n, err := 0, error(nil)
 		for ; err == nil; n++ {
 			err = c.s.create(testHeader(t, testID(uint32(n), 0), 0), 0, func(error) {})
@@ -269,7 +269,7 @@ func TestMoreSegmentsThanANoteHolds(t *testing.T) {
 				t.Fatal(err)
 			}
 			r := newReplica(h, raw)
-			if err := c.s.makeFile(r, 1); err != nil {
+			if err := c.s.initFile(r, 1); err != nil {
 				t.Fatal(err)
 			}
 			c.s.replicas[r.id] = r
@@ -305,7 +305,7 @@ func TestMoreSegmentsThanANoteHolds(t *testing.T) {
 }
 
 // Before Linux 5.8, syncfs does not report failed writes.
-func TestSyncThatTellsNothing(t *testing.T) {
+func TestUnreliableSyncfsFallsBackToFsync(t *testing.T) {
 	inv.Covers(t, "INV-D8")
 	synctest.Test(t, func(t *testing.T) {
 		c := newScript(t, true)
@@ -315,7 +315,7 @@ func TestSyncThatTellsNothing(t *testing.T) {
 			c.extend(testID(uint32(i), 0), 1, 10)
 		}
 		c.flush()
-		lost := folder.FileName(testID(7, 0))
+		lost := layout.FileName(testID(7, 0))
 		c.fs.InjectWith(func(op faultfs.Op) *faultfs.Fault {
 			switch {
 			case op.Kind == faultfs.SyncFS:

@@ -8,7 +8,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/rangelog/folder"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/vfs"
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
@@ -70,7 +70,7 @@ func TestLostJournalTailIsDamage(t *testing.T) {
 			},
 		} {
 			clone := live.CrashClone(everything)
-			before, err := fileBytes(clone, folder.FileName(id))
+			before, err := fileBytes(clone, layout.FileName(id))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -88,7 +88,7 @@ func TestLostJournalTailIsDamage(t *testing.T) {
 			if !errors.Is(err, storage.ErrCorrupt) {
 				t.Errorf("%s %s: %v", e.Name, name, err)
 			}
-			if after, err := fileBytes(clone, folder.FileName(id)); err != nil || len(after) < len(before) {
+			if after, err := fileBytes(clone, layout.FileName(id)); err != nil || len(after) < len(before) {
 				t.Errorf("%s %s: the segment file was cut from %d to %d bytes, %v", e.Name, name, len(before), len(after), err)
 			}
 		}

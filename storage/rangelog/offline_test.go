@@ -6,7 +6,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/rangelog/folder"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/vfs"
 	"github.com/malachilog/malachi/storage/vfs/faultfs"
 	"github.com/malachilog/malachi/storage/vfs/memfs"
@@ -35,7 +35,7 @@ func TestVerifyChangesNothing(t *testing.T) {
 	inv.Covers(t, "INV-R6")
 	scripted(t, func(c *script) {
 		empty := faultfs.New(memfs.New(memfs.Options{}))
-		if r, err := folder.Verify(empty, nil); err != nil || !r.Nothing || empty.Ops() != 0 {
+		if r, err := layout.Verify(empty, nil); err != nil || !r.Nothing || empty.Ops() != 0 {
 			t.Errorf("empty folder: %+v, %v", r, err)
 		}
 		offlineFolder(c)
@@ -43,17 +43,17 @@ func TestVerifyChangesNothing(t *testing.T) {
 		f := faultfs.New(m)
 		before := m.Dump()
 		files := 0
-		r, err := folder.Verify(f, func(string, folder.Report) { files++ })
+		r, err := layout.Verify(f, func(string, layout.Report) { files++ })
 		if err != nil || r.Sealed != 1 || r.Live != 1 || files != 2 || r.Records != 8+4+1+3 || r.Nothing {
 			t.Errorf("%+v, %d files, %v", r, files, err)
 		}
-		rot(t, m, folder.FileName(segB), 200)
-		if _, err := folder.Verify(f, nil); err == nil {
+		rot(t, m, layout.FileName(segB), 200)
+		if _, err := layout.Verify(f, nil); err == nil {
 			t.Error("damage was not seen")
 		}
-		rot(t, m, folder.FileName(segA), 200)
+		rot(t, m, layout.FileName(segA), 200)
 		damaged := m.Dump()
-		if r, err := folder.Verify(f, nil); err == nil || len(r.Damage) != 2 || r.Damage[0].Path == r.Damage[1].Path {
+		if r, err := layout.Verify(f, nil); err == nil || len(r.Damage) != 2 || r.Damage[0].Path == r.Damage[1].Path {
 			t.Errorf("of two damaged files %v are told, %v", r.Damage, err)
 		}
 		if f.Ops() != 0 || m.Dump() != damaged || damaged == before {
@@ -69,28 +69,28 @@ func TestVerifySeesEveryByte(t *testing.T) {
 		offlineFolder(c)
 		image := c.m.CrashClone(nil)
 		noted := int64(len(c.w.now(segB).ends[4].bytes))
-		sealed, err := image.Stat(folder.FileName(segA))
+		sealed, err := image.Stat(layout.FileName(segA))
 		c.check(err)
 		for id, limit := range map[storage.SegmentID]int64{segA: sealed.Size, segB: noted} {
 			for at := int64(0); at < limit; at += 7 {
 				m := image.CrashClone(nil)
-				rot(t, m, folder.FileName(id), at)
-				_, err := folder.Verify(m, nil)
-				var d *folder.FileDamage
-				if !errors.As(err, &d) || d.Path != folder.FileName(id) {
-					t.Fatalf("byte %d of %s: %v", at, folder.FileName(id), err)
+				rot(t, m, layout.FileName(id), at)
+				_, err := layout.Verify(m, nil)
+				var d *layout.FileDamage
+				if !errors.As(err, &d) || d.Path != layout.FileName(id) {
+					t.Fatalf("byte %d of %s: %v", at, layout.FileName(id), err)
 				}
 			}
 		}
 		// A file that is gone, one under another's name, and one that nobody knows.
 		for what, change := range map[string]func(vfs.FS) error{
-			"missing": func(m vfs.FS) error { return m.Remove(folder.FileName(segB)) },
-			"renamed": func(m vfs.FS) error { return m.Rename(folder.FileName(segA), folder.FileName(testID(0, 9))) },
-			"strange": func(m vfs.FS) error { return m.Rename(folder.FileName(segA), folder.SegmentsDir+"/notes.txt") },
+			"missing": func(m vfs.FS) error { return m.Remove(layout.FileName(segB)) },
+			"renamed": func(m vfs.FS) error { return m.Rename(layout.FileName(segA), layout.FileName(testID(0, 9))) },
+			"strange": func(m vfs.FS) error { return m.Rename(layout.FileName(segA), layout.SegmentsDir+"/notes.txt") },
 		} {
 			m := image.CrashClone(nil)
 			c.check(change(m))
-			if _, err := folder.Verify(m, nil); !errors.Is(err, storage.ErrCorrupt) {
+			if _, err := layout.Verify(m, nil); !errors.Is(err, storage.ErrCorrupt) {
 				t.Errorf("%s: %v", what, err)
 			}
 		}
@@ -103,48 +103,48 @@ func TestRebuildIndexIsByteEqual(t *testing.T) {
 	scripted(t, func(c *script) {
 		offlineFolder(c)
 		image := c.m.CrashClone(nil)
-		want, err := fileBytes(image, folder.FileName(segA))
+		want, err := fileBytes(image, layout.FileName(segA))
 		c.check(err)
 		footer := int64(len(c.w.now(segA).bytes))
 		for at := footer; at < int64(len(want)); at += 3 {
 			m := image.CrashClone(nil)
-			rot(t, m, folder.FileName(segA), at)
-			old, err := fileBytes(m, folder.FileName(segA))
+			rot(t, m, layout.FileName(segA), at)
+			old, err := fileBytes(m, layout.FileName(segA))
 			c.check(err)
 			m.OnOp(func(op memfs.Op) {
 				for _, keep := range []func(memfs.Unit) bool{nil, func(memfs.Unit) bool { return true },
 					func(u memfs.Unit) bool { return coin(uint64(at), uint64(u.Index)) }} {
-					got, err := fileBytes(m.CrashClone(keep), folder.FileName(segA))
+					got, err := fileBytes(m.CrashClone(keep), layout.FileName(segA))
 					if err != nil || string(got) != string(old) && string(got) != string(want) {
 						t.Fatalf("crash at %s: %d bytes that are neither, %v", op, len(got), err)
 					}
 				}
 			})
-			done, err := folder.RebuildIndex(m, segA)
+			done, err := layout.RebuildIndex(m, segA)
 			m.OnOp(nil)
 			if err != nil || !done {
 				t.Fatalf("byte %d: %v, %v", at, done, err)
 			}
-			c.check(sameFile(m.CrashClone(nil), folder.FileName(segA), want))
-			if done, err := folder.RebuildIndex(m, segA); done || err != nil {
+			c.check(sameFile(m.CrashClone(nil), layout.FileName(segA), want))
+			if done, err := layout.RebuildIndex(m, segA); done || err != nil {
 				t.Errorf("again: %v, %v", done, err)
 			}
 		}
 		for at := int64(len(c.w.now(segA).header)); at < footer; at += 61 {
 			m := image.CrashClone(nil)
-			rot(t, m, folder.FileName(segA), at)
-			rot(t, m, folder.FileName(segA), int64(len(want))-20)
+			rot(t, m, layout.FileName(segA), at)
+			rot(t, m, layout.FileName(segA), int64(len(want))-20)
 			before := m.Dump()
-			if _, err := folder.RebuildIndex(m, segA); !errors.Is(err, storage.ErrCorrupt) || m.Dump() != before {
+			if _, err := layout.RebuildIndex(m, segA); !errors.Is(err, storage.ErrCorrupt) || m.Dump() != before {
 				t.Fatalf("record byte %d: %v", at, err)
 			}
 		}
 		for id, wanted := range map[storage.SegmentID]error{segB: storage.ErrConflict, segC: storage.ErrConflict, testID(9, 9): storage.ErrUnknownSegment} {
-			_, err := folder.RebuildIndex(image, id)
+			_, err := layout.RebuildIndex(image, id)
 			wantErr(t, id.String(), err, wanted)
 		}
 		// And under a running store.
-		rot(t, c.m, folder.FileName(segA), footer+10)
+		rot(t, c.m, layout.FileName(segA), footer+10)
 		c.s.sealed.Drop(segA)
 		_, err = c.s.Read(segA, 0, 2, 1<<20, nil)
 		wantErr(t, "read with a rotten footer", err, storage.ErrCorrupt)
@@ -164,7 +164,7 @@ func TestDumpShowsAll(t *testing.T) {
 		offlineFolder(c)
 		m := faultfs.New(c.m.CrashClone(nil))
 		headers, batches, footers := 0, 0, 0
-		c.check(folder.Dump(m, segA, func(p folder.Piece) error {
+		c.check(layout.Dump(m, segA, func(p layout.Piece) error {
 			switch {
 			case p.Header != nil:
 				headers++
@@ -178,6 +178,6 @@ func TestDumpShowsAll(t *testing.T) {
 		if headers != 1 || batches != 4 || footers != 1 || m.Ops() != 0 {
 			t.Errorf("%d headers, %d batches, %d footers, %d writes", headers, batches, footers, m.Ops())
 		}
-		wantErr(t, "unknown", folder.Dump(m, testID(9, 9), nil), storage.ErrUnknownSegment)
+		wantErr(t, "unknown", layout.Dump(m, testID(9, 9), nil), storage.ErrUnknownSegment)
 	})
 }

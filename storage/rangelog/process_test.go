@@ -16,13 +16,13 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
-	"github.com/malachilog/malachi/storage/rangelog/folder"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/vfs"
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
-// TestManyAtOnce: many goroutines append to many segments while checkpoints, seals, drops and reads run; then a restart finds all of it.
-func TestManyAtOnce(t *testing.T) {
+// TestConcurrentOperationsSurviveRestart: many goroutines append to many segments while checkpoints, seals, drops and reads run; then a restart finds all of it.
+func TestConcurrentOperationsSurviveRestart(t *testing.T) {
 	inv.Covers(t, "INV-D2", "INV-D4", "INV-D14", "INV-S13")
 	const workers, rolls, batches = 12, 3, 40
 	fs := memfs.New(memfs.Options{Direct: true})
@@ -105,7 +105,7 @@ func TestManyAtOnce(t *testing.T) {
 	cancel()
 	side.Wait()
 	stop()
-	if _, err := folder.Verify(fs, nil); err != nil {
+	if _, err := layout.Verify(fs, nil); err != nil {
 		t.Errorf("verify: %v", err)
 	}
 	s = openStore(t, fs.CrashClone(nil))
@@ -223,7 +223,7 @@ func TestKill9(t *testing.T) {
 			readAllRecords(t, s, id, 0, end)
 		}
 		stop()
-		if _, err := folder.Verify(fs, nil); err != nil {
+		if _, err := layout.Verify(fs, nil); err != nil {
 			t.Fatalf("round %d: %v", round, err)
 		}
 		if err := fs.Close(); err != nil {

@@ -81,22 +81,22 @@ func (s *Store) Watch(id storage.SegmentID, c chan<- struct{}) (cancel func()) {
 func (s *Store) watch(r *replica, c chan<- struct{}) (cancel func()) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.readers == nil {
-		r.readers = map[chan<- struct{}]int{}
+	if r.watchers == nil {
+		r.watchers = map[chan<- struct{}]int{}
 	}
-	r.readers[c]++
+	r.watchers[c]++
 	return func() {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		if r.readers[c]--; r.readers[c] == 0 {
-			delete(r.readers, c)
+		if r.watchers[c]--; r.watchers[c] == 0 {
+			delete(r.watchers, c)
 		}
 	}
 }
 
-// wake signals all watchers without blocking. Called with mu held.
-func (r *replica) wake() {
-	for c := range r.readers {
+// notifyWatchers signals all watchers without blocking. Called with mu held.
+func (r *replica) notifyWatchers() {
+	for c := range r.watchers {
 		select {
 		case c <- struct{}{}:
 		default:

@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/journal"
-	"github.com/malachilog/malachi/storage/rangelog/folder"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/segment"
 	"github.com/malachilog/malachi/storage/vfs"
@@ -30,25 +30,25 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 		cfg: cfg, deps: deps, fs: deps.FS, log: deps.Logger,
 		replicas:     map[storage.SegmentID]*replica{},
 		busy:         map[storage.SegmentID]struct{}{},
-		newNames:     map[string]struct{}{},
+		unsyncedDirs: map[string]struct{}{},
 		failedSignal: make(chan struct{}),
 	}
 	s.files = openfiles.New(s.fs, cfg.OpenFiles, s.fail)
 	s.recovered.Damaged = map[storage.SegmentID]error{}
 	cfg.Journal.Reserve = s.CheckSpace()
-	j, found, err := journal.Open(deps.FS, folder.JournalDir, cfg.Journal, deps.NewJournalID, cfg.MustExist)
+	j, found, err := journal.Open(deps.FS, layout.JournalDir, cfg.Journal, deps.NewJournalID, cfg.MustExist)
 	if err != nil {
 		return nil, fmt.Errorf("open journal: %w", err)
 	}
 	s.j = j
-	j.Watch(deps.OnBarrier)
+	j.ObserveWrites(deps.OnBarrier)
 	if deps.OnFound != nil {
 		if err := deps.OnFound(found.Last); err != nil {
 			return nil, errors.Join(fmt.Errorf("recover: %w", err), s.Close())
 		}
 	}
 	// A killed process may have left the last commit groups only in the page cache. If a power loss discarded them but kept the changes made by replay, the segment files would disagree with the journal.
-	if err := j.Harden(); err != nil {
+	if err := j.SyncRecovered(); err != nil {
 		return nil, errors.Join(fmt.Errorf("recover: %w", err), s.Close())
 	}
 	if err := s.replay(found); err != nil {
@@ -60,8 +60,8 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 	return s, nil
 }
 
-// lastEnds returns the 1-based index of each segment's last sealed or dropped entry. Replay skips the segment's entries up to that index; later ones belong to a recreated replica.
-func lastEnds(found *journal.Recovered) (map[storage.SegmentID]uint64, error) {
+// findTerminalEntries returns the 1-based index of each segment's last sealed or dropped entry. Replay skips the segment's entries up to that index; later ones belong to a recreated replica.
+func findTerminalEntries(found *journal.Recovered) (map[storage.SegmentID]uint64, error) {
 	ends, n := map[storage.SegmentID]uint64{}, uint64(0)
 	err := found.Replay(func(_ uint64, k journal.Kind, id storage.SegmentID, _ []byte) error {
 		n++
@@ -75,15 +75,15 @@ func lastEnds(found *journal.Recovered) (map[storage.SegmentID]uint64, error) {
 
 // replay rebuilds the live replicas from the latest checkpoint and the commit groups after it. It reads the headers of all checkpointed files before changing any.
 func (s *Store) replay(found *journal.Recovered) error {
-	ends, err := lastEnds(found)
+	ends, err := findTerminalEntries(found)
 	if err != nil {
 		return err
 	}
-	noted := slices.DeleteFunc(slices.Clone(found.Note.Segments), func(n journal.SegmentNote) bool { return ends[n.ID] > 0 })
+	noted := slices.DeleteFunc(slices.Clone(found.Checkpoint.Segments), func(n journal.SegmentCheckpoint) bool { return ends[n.ID] > 0 })
 	for _, n := range noted {
-		s.replicas[n.ID] = &replica{admin: make(chan struct{}, 1), id: n.ID, name: folder.FileName(n.ID), live: true, fenceApplied: n.Fenced}
+		s.replicas[n.ID] = &replica{admin: make(chan struct{}, 1), id: n.ID, name: layout.FileName(n.ID), live: true, fenceApplied: n.Fenced}
 	}
-	err = sideBySide(len(noted), func(i int) error { return s.takeUp(s.replicas[noted[i].ID], noted[i]) })
+	err = forEachParallel(len(noted), func(i int) error { return s.recoverReplica(s.replicas[noted[i].ID], noted[i]) })
 	if err != nil {
 		return err
 	}
@@ -103,7 +103,7 @@ func (s *Store) replay(found *journal.Recovered) error {
 	s.applied = found.Last
 	for id, r := range s.replicas {
 		if r.missing != nil {
-			s.damage(r, r.missing)
+			s.markDamaged(r, r.missing)
 		}
 		r.m = replication.RecoverReplica(r.tally.End, r.fenceApplied, r.m.Damaged())
 		r.queuedPos, r.queuedDigest = r.tally.Pos, r.tally.Digest
@@ -114,8 +114,8 @@ func (s *Store) replay(found *journal.Recovered) error {
 	return err
 }
 
-// sideBySide calls fn for 0 to n-1, concurrently if n is large, because a cold start mostly waits for the disk.
-func sideBySide(n int, fn func(i int) error) error {
+// forEachParallel calls fn for 0 to n-1, concurrently if n is large, because a cold start mostly waits for the disk.
+func forEachParallel(n int, fn func(i int) error) error {
 	const few, atOnce = 64, 16
 	workers := atOnce
 	if n < few {
@@ -135,22 +135,22 @@ func sideBySide(n int, fn func(i int) error) error {
 	return errors.Join(errs...)
 }
 
-// takeUp opens the file of a checkpointed segment. Bytes past the checkpoint are ignored, because replay rewrites those that were acknowledged. If the file contradicts the checkpoint, it is preserved and the replica is marked as damaged.
-func (s *Store) takeUp(r *replica, n journal.SegmentNote) error {
-	if err := r.takeUpFile(s.fs, s.files, n); err != nil {
+// recoverReplica opens the file of a checkpointed segment. Bytes past the checkpoint are ignored, because replay rewrites those that were acknowledged. If the file contradicts the checkpoint, it is preserved and the replica is marked as damaged.
+func (s *Store) recoverReplica(r *replica, n journal.SegmentCheckpoint) error {
+	if err := r.openCheckpointedFile(s.fs, s.files, n); err != nil {
 		if !errors.Is(err, storage.ErrCorrupt) && !vfs.IsNotExist(err) {
 			return fmt.Errorf("segment %s: %w", n.ID, err)
 		}
-		s.damage(r, err)
+		s.markDamaged(r, err)
 	}
 	if n.Damaged && r.m.Damaged() == nil {
-		s.damage(r, folder.ErrKnownDamage)
+		s.markDamaged(r, layout.ErrKnownDamage)
 	}
 	r.tally.End, r.tally.Pos, r.tally.Digest = n.End, n.Pos, n.Digest
 	return nil
 }
 
-func (r *replica) takeUpFile(fsys vfs.FS, files *openfiles.Pool, n journal.SegmentNote) error {
+func (r *replica) openCheckpointedFile(fsys vfs.FS, files *openfiles.Pool, n journal.SegmentCheckpoint) error {
 	f, err := files.Open(fsys.OpenWrite, r.name)
 	if err != nil {
 		return err
@@ -170,8 +170,10 @@ func (r *replica) takeUpFile(fsys vfs.FS, files *openfiles.Pool, n journal.Segme
 	return err
 }
 
-// asNoted reports whether a recovered file is unmodified and has no data past the checkpoint, so recovery can skip it.
-func (r *replica) asNoted() bool { return r.size <= r.tally.Pos && r.liveFile().Changes() == 0 }
+// matchesCheckpoint reports whether a recovered file is unmodified and has no data past the checkpoint, so recovery can skip it.
+func (r *replica) matchesCheckpoint() bool {
+	return r.size <= r.tally.Pos && r.liveFile().Changes() == 0
+}
 
 func (s *Store) replayEntry(k journal.Kind, id storage.SegmentID, data []byte) error {
 	r := s.replicas[id]
@@ -249,9 +251,9 @@ func (s *Store) replayBatch(r *replica, k journal.Kind, data []byte) error {
 	return nil
 }
 
-// lostGroups detects acknowledged commit groups missing from the end of the journal, which the journal cannot distinguish from a torn write. Only durable entries reach a segment file, so a valid batch that continues past the recovered end proves such a loss.
-func (r *replica) lostGroups() error {
-	if r.file == nil || r.m.Damaged() != nil || r.asNoted() {
+// checkLostJournalTail detects acknowledged commit groups missing from the end of the journal, which the journal cannot distinguish from a torn write. Only durable entries reach a segment file, so a valid batch that continues past the recovered end proves such a loss.
+func (r *replica) checkLostJournalTail() error {
+	if r.file == nil || r.m.Damaged() != nil || r.matchesCheckpoint() {
 		return nil
 	}
 	b := make([]byte, batch.HeaderSize)
@@ -285,17 +287,17 @@ func readAt(f vfs.File, b []byte, pos int64) (int, error) {
 // recoveryCheckpoint truncates each file to its end, fsyncs the files that replay wrote, and writes a checkpoint. Rewritten data is synced even if it was already readable, because it may have been only in the page cache. Untouched files were synced before the previous checkpoint.
 func (s *Store) recoveryCheckpoint(found *journal.Recovered) error {
 	// The checkpoint's commit group directly follows the replayed ones, so the next replay starts there.
-	note, work := journal.Note{From: found.Last + 1}, &unsynced{}
+	note, work := journal.Checkpoint{From: found.Last + 1}, &unsynced{}
 	dirs := map[string]struct{}{".": {}}
 	all := slices.Collect(maps.Values(s.replicas))
-	for _, step := range []func(*replica) error{(*replica).lostGroups, (*replica).cutRest} { // check all files before truncating any
-		if err := sideBySide(len(all), func(i int) error { return step(all[i]) }); err != nil {
+	for _, step := range []func(*replica) error{(*replica).checkLostJournalTail, (*replica).truncateToEnd} { // check all files before truncating any
+		if err := forEachParallel(len(all), func(i int) error { return step(all[i]) }); err != nil {
 			return err
 		}
 	}
 	for _, r := range all {
 		r.mu.Lock()
-		note.Segments = append(note.Segments, r.note())
+		note.Segments = append(note.Segments, r.checkpointState())
 		r.mu.Unlock()
 		if r.liveFile().Changes() == 0 {
 			continue
@@ -310,12 +312,12 @@ func (s *Store) recoveryCheckpoint(found *journal.Recovered) error {
 	}
 	sort.Slice(work.files, func(a, b int) bool { return work.files[a].name < work.files[b].name })
 	sort.Strings(work.dirs)
-	sortNotes(note.Segments)
+	sortCheckpointSegments(note.Segments)
 	if err := s.syncWork(work); err != nil {
 		return err
 	}
-	if len(note.Segments) > s.j.MaxNoted() {
-		s.recoverWithoutNote(len(note.Segments))
+	if len(note.Segments) > s.j.MaxCheckpointSegments() {
+		s.finishWithoutCheckpoint(len(note.Segments))
 		return nil
 	}
 	if err := s.j.Checkpoint(note, nil); err != nil {
@@ -327,19 +329,19 @@ func (s *Store) recoveryCheckpoint(found *journal.Recovered) error {
 	if _, err := s.ApplyGroup(); err != nil {
 		return err
 	}
-	s.checkpointed()
+	s.markCheckpointed()
 	return nil
 }
 
-// recoverWithoutNote completes recovery when an earlier build opened more segments than fit in a checkpoint. The journal holds the same information, and grows until enough segments are sealed.
-func (s *Store) recoverWithoutNote(live int) {
-	s.log.Warn("too many segments are open for a checkpoint; the journal grows until some are sealed", "segments", live, "limit", s.j.MaxNoted())
-	s.news = true
-	s.checkpointed()
+// finishWithoutCheckpoint completes recovery when an earlier build opened more segments than fit in a checkpoint. The journal holds the same information, and grows until enough segments are sealed.
+func (s *Store) finishWithoutCheckpoint(live int) {
+	s.log.Warn("too many segments are open for a checkpoint; the journal grows until some are sealed", "segments", live, "limit", s.j.MaxCheckpointSegments())
+	s.changedSinceCheckpoint = true
+	s.markCheckpointed()
 }
 
-// checkpointed lets the recovered replicas serve requests, now that the replayed data is durable (INV-D12).
-func (s *Store) checkpointed() {
+// markCheckpointed lets the recovered replicas serve requests, now that the replayed data is durable (INV-D12).
+func (s *Store) markCheckpointed() {
 	for _, r := range s.replicas {
 		r.mu.Lock()
 		r.m.Checkpointed()
@@ -347,12 +349,12 @@ func (s *Store) checkpointed() {
 	}
 }
 
-// cutRest truncates a recovered file to its end, unread.
-func (r *replica) cutRest() error {
+// truncateToEnd truncates a recovered file to its end, unread.
+func (r *replica) truncateToEnd() error {
 	if r.file == nil || r.m.Damaged() != nil {
 		return nil
 	}
-	if r.asNoted() {
+	if r.matchesCheckpoint() {
 		r.reserved.Store(r.tally.Pos)
 		return nil
 	}
@@ -367,7 +369,7 @@ func (r *replica) cutRest() error {
 	return nil
 }
 
-func sortNotes(n []journal.SegmentNote) {
+func sortCheckpointSegments(n []journal.SegmentCheckpoint) {
 	key := make(map[storage.SegmentID]string, len(n))
 	for _, s := range n {
 		key[s.ID] = s.ID.String()

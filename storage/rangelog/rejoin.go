@@ -12,14 +12,14 @@ func (s *Store) Rejoin(ctx context.Context, id storage.SegmentID) error {
 	if err := s.Failed(); err != nil {
 		return fmt.Errorf("rejoin %s: %w", id, err)
 	}
-	r, err := s.live(id)
+	r, err := s.lookupLive(id)
 	if err != nil {
 		return fmt.Errorf("rejoin: %w", err)
 	}
-	if err := r.takeAdmin(ctx); err != nil {
+	if err := r.lockAdmin(ctx); err != nil {
 		return fmt.Errorf("rejoin %s: %w", id, err)
 	}
-	defer r.giveAdmin()
+	defer r.unlockAdmin()
 	if err := s.verifyRestarted(r); err != nil {
 		return fmt.Errorf("rejoin %s: %w", id, err)
 	}

@@ -12,7 +12,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/rangelog/folder"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/vfs/faultfs"
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
@@ -41,7 +41,7 @@ func never(t testing.TB, what string) func(error) {
 	return func(err error) { t.Errorf("%s: answered %v", what, err) }
 }
 
-func TestAppendTakesOnlyItsOwnEnd(t *testing.T) {
+func TestAppendMustStartAtReplicaEnd(t *testing.T) {
 	inv.Covers(t, "INV-D4", "INV-D7")
 	scripted(t, func(c *script) {
 		c.create(segA, 0)
@@ -84,7 +84,7 @@ func TestReplayWaitsForTheBarrier(t *testing.T) {
 	})
 }
 
-func TestFencedTakesNoAppend(t *testing.T) {
+func TestFencedReplicaRejectsAppends(t *testing.T) {
 	inv.Covers(t, "INV-S5", "INV-D10")
 	scripted(t, func(c *script) {
 		c.create(segA, 0)
@@ -98,7 +98,7 @@ func TestFencedTakesNoAppend(t *testing.T) {
 			wantErr(t, when+", replay", c.s.Append(segA, h, b, never(t, when)), storage.ErrFenced)
 		}
 		h, b := testBatch(t, 2, 1, 10)
-		wantErr(t, "recovered before the fence", c.s.Recovered(segA, h, b, never(t, "recovered")), storage.ErrConflict)
+		wantErr(t, "recovered before the fence", c.s.AppendRecovered(segA, h, b, never(t, "recovered")), storage.ErrConflict)
 		c.check(c.s.queueFence(c.s.lookup(segA), func(error) {}))
 		refused("fence queued")
 		c.fence(segA, nil)
@@ -112,7 +112,7 @@ func TestFencedTakesNoAppend(t *testing.T) {
 	})
 }
 
-func TestRestartedTakesNoAppend(t *testing.T) {
+func TestRestartedReplicaRejectsAppends(t *testing.T) {
 	inv.Covers(t, "INV-D5", "INV-S16")
 	scripted(t, func(c *script) {
 		c.create(segA, 0)
@@ -149,7 +149,7 @@ func TestOnlyVerifiedBytesAreCounted(t *testing.T) {
 		h, _ := testBatch(t, 0, 3, 100)
 		refused("append", func(t *testing.T, b []byte) error { return c.s.Append(segA, h, b, never(t, "append")) })
 		c.fence(segA, nil)
-		refused("recovered", func(t *testing.T, b []byte) error { return c.s.Recovered(segA, h, b, never(t, "recovered")) })
+		refused("recovered", func(t *testing.T, b []byte) error { return c.s.AppendRecovered(segA, h, b, never(t, "recovered")) })
 		c.flush()
 		if i, _ := c.s.Info(segA); i.End != 0 {
 			t.Errorf("end %d", i.End)
@@ -177,8 +177,8 @@ func rot(t testing.TB, m *memfs.FS, name string, at int64) {
 	}
 }
 
-// TestRotBelowTheCheckpointIsNoVote flips each of many bytes of an open segment's file below the checkpointed end.
-func TestRotBelowTheCheckpointIsNoVote(t *testing.T) {
+// TestCorruptionBelowCheckpointFailsFence flips each of many bytes of an open segment's file below the checkpointed end.
+func TestCorruptionBelowCheckpointFailsFence(t *testing.T) {
 	inv.Covers(t, "INV-R2", "INV-S17", "INV-H1")
 	scripted(t, func(c *script) {
 		c.create(segA, 0)
@@ -193,8 +193,8 @@ func TestRotBelowTheCheckpointIsNoVote(t *testing.T) {
 		checkpointed := int64(len(st.ends[5].bytes))
 		for at := int64(len(st.header)); at < checkpointed; at += 97 {
 			m := c.m.CrashClone(nil)
-			rot(t, m, folder.FileName(segA), at)
-			before, err := fileBytes(m, folder.FileName(segA))
+			rot(t, m, layout.FileName(segA), at)
+			before, err := fileBytes(m, layout.FileName(segA))
 			c.check(err)
 			for range 2 { // it stays so at the next start, and nothing is cut
 				s, err := openOn(m)
@@ -209,7 +209,7 @@ func TestRotBelowTheCheckpointIsNoVote(t *testing.T) {
 				err = inner.call(func(ctx context.Context) error { return s.Seal(ctx, segA, st.end, st.digest) })
 				wantErr(t, "seal", err, storage.ErrDamaged)
 				c.check(s.Close())
-				after, err := fileBytes(m, folder.FileName(segA))
+				after, err := fileBytes(m, layout.FileName(segA))
 				c.check(err)
 				if string(after[:checkpointed]) != string(before[:checkpointed]) {
 					t.Fatal("recovery changed damaged bytes")
@@ -219,9 +219,9 @@ func TestRotBelowTheCheckpointIsNoVote(t *testing.T) {
 	})
 }
 
-// TestRotInTheJournalIsDamage flips bytes of acknowledged groups: recovery says so and changes nothing. The last group counts from its
+// TestJournalCorruptionFailsRecovery flips bytes of acknowledged groups: recovery says so and changes nothing. The last group counts from its
 // closing on.
-func TestRotInTheJournalIsDamage(t *testing.T) {
+func TestJournalCorruptionFailsRecovery(t *testing.T) {
 	inv.Covers(t, "INV-R2", "INV-H1")
 	scripted(t, func(c *script) {
 		c.create(segA, 0)
@@ -268,7 +268,7 @@ func TestRotInTheJournalIsDamage(t *testing.T) {
 }
 
 // A commit group is recovered from the page cache after a kill, and then power fails. The reported end must survive.
-func TestVoteSurvivesPowerCut(t *testing.T) {
+func TestFenceResponseSurvivesPowerLoss(t *testing.T) {
 	inv.Covers(t, "INV-D12", "INV-R12")
 	synctest.Test(t, func(t *testing.T) {
 		c := newScript(t, false)
@@ -404,22 +404,22 @@ func TestNothingOverwritesAFile(t *testing.T) {
 		c.fence(segA, nil)
 		c.seal(segA, 0)
 		st := c.w.now(segA)
-		e, err := c.m.Stat(folder.FileName(segA))
+		e, err := c.m.Stat(layout.FileName(segA))
 		c.check(err)
-		rot(t, c.m, folder.FileName(segA), e.Size-3)
+		rot(t, c.m, layout.FileName(segA), e.Size-3)
 		c.s.sealed.Drop(segA)
-		want, err := fileBytes(c.m, folder.FileName(segA))
+		want, err := fileBytes(c.m, layout.FileName(segA))
 		c.check(err)
 		wantErr(t, "open", c.s.Create(st.header, never(t, "open")), storage.ErrDamaged)
 		_, err = c.s.Fence(t.Context(), segA, st.header)
 		wantErr(t, "fence", err, storage.ErrDamaged)
 		h, b := testBatch(t, 2, 1, 10)
 		wantErr(t, "append", c.s.Append(segA, h, b, never(t, "append")), storage.ErrDamaged)
-		c.check(sameFile(c.m, folder.FileName(segA), want))
+		c.check(sameFile(c.m, layout.FileName(segA), want))
 	})
 }
 
-func TestSecondLife(t *testing.T) {
+func TestRecreatedSegmentIgnoresEarlierEntries(t *testing.T) {
 	inv.Covers(t, "INV-S13")
 	scripted(t, func(c *script) {
 		c.create(segA, 0)
@@ -498,7 +498,7 @@ func TestNewerSegmentIsRefused(t *testing.T) {
 		c.extend(segA, 2, 100)
 		c.flush()
 		m := c.m.CrashClone(nil)
-		f, err := m.OpenWrite(folder.FileName(segB))
+		f, err := m.OpenWrite(layout.FileName(segB))
 		c.check(err)
 		raw := testHeader(t, segB, 0)
 		raw[8] = 2 // a later version, with a right CRC

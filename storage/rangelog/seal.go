@@ -9,7 +9,7 @@ import (
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
-	"github.com/malachilog/malachi/storage/rangelog/folder"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/segment"
 	"github.com/malachilog/malachi/storage/vfs"
@@ -34,7 +34,7 @@ func (s *Store) Fence(ctx context.Context, id storage.SegmentID, header []byte) 
 			return Vote{}, fmt.Errorf("fence %s as a stub: %w", id, err)
 		}
 	}
-	r, err := s.live(id)
+	r, err := s.lookupLive(id)
 	if err != nil {
 		return Vote{}, fmt.Errorf("fence: %w", err)
 	}
@@ -49,11 +49,11 @@ func (s *Store) fence(ctx context.Context, r *replica) (Vote, error) {
 	if err := s.await(ctx, func(done func(error)) error { return s.queueFence(r, done) }); err != nil {
 		return Vote{}, err
 	}
-	if err := r.takeAdmin(ctx); err != nil {
+	if err := r.lockAdmin(ctx); err != nil {
 		return Vote{}, err
 	}
 	err := s.verifyRestarted(r)
-	r.giveAdmin()
+	r.unlockAdmin()
 	if err != nil {
 		return Vote{}, err
 	}
@@ -61,13 +61,13 @@ func (s *Store) fence(ctx context.Context, r *replica) (Vote, error) {
 	if err := s.waitFor(ctx, r, func() bool { return !r.m.Cutting() }); err != nil {
 		return Vote{}, err
 	}
-	if err := s.await(ctx, func(done func(error)) error { r.flushed(done); return nil }); err != nil {
+	if err := s.await(ctx, func(done func(error)) error { r.whenFlushed(done); return nil }); err != nil {
 		return Vote{}, err
 	}
-	return s.vote(r)
+	return s.fenceResponse(r)
 }
 
-func (s *Store) vote(r *replica) (Vote, error) {
+func (s *Store) fenceResponse(r *replica) (Vote, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := s.Failed(); err != nil { // a failed store reports no state, even durable state (INV-D8)
@@ -105,8 +105,8 @@ func (s *Store) queueFence(r *replica, done func(error)) error {
 	return err
 }
 
-// flushed calls done when everything queued by now is durable.
-func (r *replica) flushed(done func(error)) {
+// whenFlushed calls done when everything queued by now is durable.
+func (r *replica) whenFlushed(done func(error)) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.whenDurable(r.m.Queued(), done)
@@ -147,8 +147,8 @@ func (s *Store) waitFor(ctx context.Context, r *replica, cond func() bool) error
 	}
 }
 
-// takeAdmin acquires the lock for verifying, sealing or dropping the replica.
-func (r *replica) takeAdmin(ctx context.Context) error {
+// lockAdmin acquires the lock for verifying, sealing or dropping the replica.
+func (r *replica) lockAdmin(ctx context.Context) error {
 	select {
 	case r.admin <- struct{}{}:
 		return nil
@@ -157,7 +157,7 @@ func (r *replica) takeAdmin(ctx context.Context) error {
 	}
 }
 
-func (r *replica) giveAdmin() { <-r.admin }
+func (r *replica) unlockAdmin() { <-r.admin }
 
 // verifyRestarted verifies a replica's file once after a restart and rebuilds its index. Corruption marks the replica as damaged. Called with admin locked; the file is stable because unverified replicas reject changes.
 func (s *Store) verifyRestarted(r *replica) error {
@@ -180,7 +180,7 @@ func (s *Store) verifyRestarted(r *replica) error {
 		r.tally, r.queuedTime = t, t.LastAppend
 		r.mu.Unlock()
 	case errors.Is(err, storage.ErrCorrupt):
-		s.damage(r, err)
+		s.markDamaged(r, err)
 	default:
 		return err
 	}
@@ -191,12 +191,12 @@ func (s *Store) verifyRestarted(r *replica) error {
 func (s *Store) Seal(ctx context.Context, id storage.SegmentID, end storage.End, digest storage.Digest) error {
 	r := s.lookup(id)
 	if r == nil {
-		return s.sealedAlready(id, end, digest)
+		return s.checkSealedAt(id, end, digest)
 	}
-	if err := r.takeAdmin(ctx); err != nil {
+	if err := r.lockAdmin(ctx); err != nil {
 		return fmt.Errorf("seal %s: %w", id, err)
 	}
-	defer r.giveAdmin()
+	defer r.unlockAdmin()
 	if err := s.seal(ctx, r, end, digest); err != nil {
 		return fmt.Errorf("seal %s at %d with digest %016x: %w", id, end, uint64(digest), err)
 	}
@@ -225,7 +225,7 @@ func (s *Store) seal(ctx context.Context, r *replica, end storage.End, digest st
 			r.mu.Unlock()
 		}
 	}()
-	t, err := s.settle(ctx, r, end, digest)
+	t, err := s.truncateForSeal(ctx, r, end, digest)
 	if err != nil {
 		return err
 	}
@@ -248,7 +248,7 @@ func (s *Store) queueSealed(r *replica, end storage.End, digest storage.Digest, 
 		if err == nil {
 			r.mu.Lock()
 			r.m.EndSeal()
-			r.wake()
+			r.notifyWatchers()
 			r.mu.Unlock()
 		}
 		done(err)
@@ -266,8 +266,8 @@ func (r *replica) beginSeal(end storage.End, digest storage.Digest) (again bool,
 	return again, err
 }
 
-// settle waits until all entries are applied, checks the digest at end, and truncates the file there. It returns the tally at end.
-func (s *Store) settle(ctx context.Context, r *replica, end storage.End, digest storage.Digest) (segment.Tally, error) {
+// truncateForSeal waits until all entries are applied, checks the digest at end, and truncates the file there. It returns the tally at end.
+func (s *Store) truncateForSeal(ctx context.Context, r *replica, end storage.End, digest storage.Digest) (segment.Tally, error) {
 	done := func() bool { return r.m.Damaged() != nil || !r.m.Cutting() && r.tally.End == r.m.Queued() }
 	if err := s.waitFor(ctx, r, done); err != nil {
 		return segment.Tally{}, err
@@ -322,11 +322,11 @@ func (s *Store) endSeal(ctx context.Context, r *replica) error {
 	if err := s.waitFor(ctx, r, func() bool { return r.endApplied }); err != nil {
 		return err
 	}
-	return s.retire(r)
+	return s.closeReplica(r)
 }
 
-// retire closes the file of a replica that is sealed or dropped and forgets the replica: a sealed file is served by its own footer.
-func (s *Store) retire(r *replica) error {
+// closeReplica closes the file of a replica that is sealed or dropped and forgets the replica: a sealed file is served by its own footer.
+func (s *Store) closeReplica(r *replica) error {
 	s.mu.Lock()
 	if s.replicas[r.id] == r {
 		delete(s.replicas, r.id)
@@ -347,7 +347,7 @@ func (s *Store) retire(r *replica) error {
 	return nil
 }
 
-func (s *Store) sealedAlready(id storage.SegmentID, end storage.End, digest storage.Digest) error {
+func (s *Store) checkSealedAt(id storage.SegmentID, end storage.End, digest storage.Digest) error {
 	f, err := s.sealed.Get(s.fs, id)
 	if err != nil {
 		return fmt.Errorf("seal: %w", err)
@@ -363,7 +363,7 @@ func (s *Store) sealedAlready(id storage.SegmentID, end storage.End, digest stor
 func (s *Store) writeFooter(r *replica, t *segment.Tally) error {
 	footer := t.Footer()
 	size := t.Pos + int64(len(footer))
-	if err := s.grow(r, size); err != nil {
+	if err := s.awaitReservation(r, size); err != nil {
 		return err
 	}
 	_, err := r.file.WriteAt(footer, t.Pos)
@@ -375,20 +375,20 @@ func (s *Store) writeFooter(r *replica, t *segment.Tally) error {
 		err = r.file.Sync()
 	}
 	if err == nil {
-		err = s.syncNames(r.name)
+		err = s.syncParentDirs(r.name)
 	}
 	if err != nil {
-		return s.judge(fmt.Errorf("complete %s: %w", r.name, err))
+		return s.handleIOError(fmt.Errorf("complete %s: %w", r.name, err))
 	}
 	return nil
 }
 
 // Drop permanently removes a replica: it journals the drop, then removes the file and any empty directories. The caller must act on explicit metadata (a deleted topic or abandoned segment), never on its absence. Drop is idempotent. Errors: storage.ErrUnavailable (concurrent operation), ErrOverloaded, ErrDiskFull, ErrStorageFailed; it is safe to retry after each.
 func (s *Store) Drop(ctx context.Context, id storage.SegmentID) error {
-	if err := s.takeName(id); err != nil {
+	if err := s.tryLockName(id); err != nil {
 		return fmt.Errorf("drop %s: %w", id, err)
 	}
-	defer s.giveName(id)
+	defer s.unlockName(id)
 	if err := s.drop(ctx, id); err != nil {
 		return fmt.Errorf("drop %s: %w", id, err)
 	}
@@ -398,7 +398,7 @@ func (s *Store) Drop(ctx context.Context, id storage.SegmentID) error {
 func (s *Store) drop(ctx context.Context, id storage.SegmentID) error {
 	r := s.lookup(id)
 	if r == nil {
-		if _, err := s.fs.Stat(folder.FileName(id)); vfs.IsNotExist(err) {
+		if _, err := s.fs.Stat(layout.FileName(id)); vfs.IsNotExist(err) {
 			return nil
 		} else if err != nil {
 			return err
@@ -411,17 +411,17 @@ func (s *Store) drop(ctx context.Context, id storage.SegmentID) error {
 		}
 		return s.removeFile(id)
 	}
-	if err := r.takeAdmin(ctx); err != nil {
+	if err := r.lockAdmin(ctx); err != nil {
 		return err
 	}
-	defer r.giveAdmin()
+	defer r.unlockAdmin()
 	if err := s.await(ctx, func(done func(error)) error { return s.queueDrop(r, done) }); err != nil {
 		return err
 	}
 	if err := s.waitFor(ctx, r, func() bool { return r.endApplied }); err != nil {
 		return err
 	}
-	if err := s.retire(r); err != nil {
+	if err := s.closeReplica(r); err != nil {
 		return err
 	}
 	return s.removeFile(id)
@@ -433,7 +433,7 @@ func (s *Store) queueDrop(r *replica, done func(error)) error {
 	err := s.j.Append(journal.Entry{Kind: journal.KindDropped, Segment: r.id, Done: done})
 	if err == nil {
 		r.m.Drop()
-		r.wake()
+		r.notifyWatchers()
 	}
 	return err
 }
@@ -444,15 +444,15 @@ func (s *Store) removeFile(id storage.SegmentID) error {
 	s.dirMu.Lock()
 	defer s.dirMu.Unlock()
 	// Finish here: a repeated Drop returns early once the file is gone.
-	return s.insist(func() error { return s.removeNames(folder.FileName(id)) })
+	return s.retryWhileOutOfDescriptors(func() error { return s.removeWithEmptyParents(layout.FileName(id)) })
 }
 
-func (s *Store) removeNames(name string) error {
+func (s *Store) removeWithEmptyParents(name string) error {
 	if err := ignoreMissing(s.fs.Remove(name)); err != nil {
 		return err
 	}
 	d := path.Dir(name)
-	for d != folder.SegmentsDir {
+	for d != layout.SegmentsDir {
 		left, err := s.fs.List(d)
 		if err == nil && len(left) > 0 {
 			break
@@ -465,5 +465,5 @@ func (s *Store) removeNames(name string) error {
 		}
 		d = path.Dir(d)
 	}
-	return s.judge(ignoreMissing(s.syncDir(d)))
+	return s.handleIOError(ignoreMissing(s.syncDir(d)))
 }

@@ -18,7 +18,7 @@ import (
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
-	"github.com/malachilog/malachi/storage/rangelog/folder"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/segment"
@@ -34,8 +34,8 @@ type Config struct {
 	DiskReserve uint64
 	// CheckpointEvery is the maximum interval between checkpoints while there are changes. Default 30 s.
 	CheckpointEvery time.Duration
-	// RoomPatience limits how long an append waits for preallocation, so that a hung disk does not block all callers. Default 2 s.
-	RoomPatience time.Duration
+	// ReserveTimeout limits how long an append waits for preallocation, so that a hung disk does not block all callers. Default 2 s.
+	ReserveTimeout time.Duration
 	// OpenFiles bounds the files of live segments that are open at a time. Default (0): a quarter of what the process may open, and at most 4,096.
 	OpenFiles int
 	// MustExist makes Open fail if the journal is missing.
@@ -65,22 +65,22 @@ type Store struct {
 	j     *journal.Journal
 	log   *slog.Logger
 
-	mu       sync.RWMutex
-	replicas map[storage.SegmentID]*replica // live ones, and sealed or dropped ones until their file is closed
-	busy     map[storage.SegmentID]struct{} // name locks of files being created, removed or repaired
-	newNames map[string]struct{}            // directories with entries that no SyncDir has made durable yet
+	mu           sync.RWMutex
+	replicas     map[storage.SegmentID]*replica // live ones, and sealed or dropped ones until their file is closed
+	busy         map[storage.SegmentID]struct{} // name locks of files being created, removed or repaired
+	unsyncedDirs map[string]struct{}            // directories with entries that no SyncDir has made durable yet
 
 	// applyMu is held while a commit group is applied and while a checkpoint is captured, so a checkpoint never reflects part of a group.
-	applyMu sync.Mutex
-	joined  []byte // small batches copied together for one write; guarded by applyMu
-	applied uint64 // newest group that was applied
-	hot     hotPages
-	news    bool // checkpoint entries do not count
+	applyMu                sync.Mutex
+	joined                 []byte // small batches copied together for one write; guarded by applyMu
+	applied                uint64 // newest group that was applied
+	hot                    hotPages
+	changedSinceCheckpoint bool // checkpoint entries do not count
 
 	dirMu         sync.Mutex // making and removing of directories
 	checkpointing atomic.Bool
 	diskFull      atomic.Bool
-	wanting       atomic.Int64 // size of the last refused preallocation; the disk is full until it fits
+	refusedBytes  atomic.Int64 // size of the last refused preallocation; the disk is full until it fits
 	reserving     atomic.Int64 // bytes being preallocated for client appends
 	failOnce      sync.Once
 	failedSignal  chan struct{} // closed by fail
@@ -107,9 +107,9 @@ type replica struct {
 	reserved atomic.Int64
 	ioMu     sync.RWMutex // keeps the file open: held shared over reads and syncs, exclusively to close it
 
-	mu     sync.Mutex
-	growth *growth // nil if none is in progress
-	file   vfs.File
+	mu          sync.Mutex
+	reservation *reservation // nil if none is in progress
+	file        vfs.File
 	// m is the protocol state machine, which the simulator in storage/replication also runs.
 	m replication.Replica
 	// The queued fields describe the data passed to the journal, up to m.Queued().
@@ -123,12 +123,12 @@ type replica struct {
 	endApplied   bool // a sealed or dropped entry was applied: the applier does not touch the file again
 	dirty        bool // the file has bytes that no sync has covered
 
-	cutTo   *segment.Tally // verified state after the queued truncation; nil once applied
-	missing error          // during replay: the file is shorter than the checkpoint says
-	size    int64          // during recovery: the file's initial size
-	waiters []waiter
-	readers map[chan<- struct{}]int
-	hints   reader.Hints
+	cutTo    *segment.Tally // verified state after the queued truncation; nil once applied
+	missing  error          // during replay: the file is shorter than the checkpoint says
+	size     int64          // during recovery: the file's initial size
+	waiters  []waiter
+	watchers map[chan<- struct{}]int
+	hints    reader.Hints
 }
 
 // waiter waits for a barrier to cover end.
@@ -143,16 +143,16 @@ func (s *Store) lookup(id storage.SegmentID) *replica {
 	return s.replicas[id]
 }
 
-// live returns the replica if it is neither sealed nor dropped.
-func (s *Store) live(id storage.SegmentID) (*replica, error) {
+// lookupLive returns the replica if it is neither sealed nor dropped.
+func (s *Store) lookupLive(id storage.SegmentID) (*replica, error) {
 	if r := s.lookup(id); r != nil {
 		return r, nil
 	}
-	return nil, fmt.Errorf("segment %s: %w", id, s.notLive(id))
+	return nil, fmt.Errorf("segment %s: %w", id, s.notLiveError(id))
 }
 
-// notLive returns the error that explains why a segment has no live replica.
-func (s *Store) notLive(id storage.SegmentID) error {
+// notLiveError returns the error that explains why a segment has no live replica.
+func (s *Store) notLiveError(id storage.SegmentID) error {
 	s.mu.RLock()
 	_, busy := s.busy[id]
 	s.mu.RUnlock()
@@ -170,8 +170,8 @@ func (s *Store) notLive(id storage.SegmentID) error {
 	return err
 }
 
-// takeName reserves the right to make or remove the file of a segment.
-func (s *Store) takeName(id storage.SegmentID) error {
+// tryLockName reserves the right to make or remove the file of a segment.
+func (s *Store) tryLockName(id storage.SegmentID) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if _, busy := s.busy[id]; busy {
@@ -181,38 +181,38 @@ func (s *Store) takeName(id storage.SegmentID) error {
 	return nil
 }
 
-func (s *Store) giveName(id storage.SegmentID) {
+func (s *Store) unlockName(id storage.SegmentID) {
 	s.mu.Lock()
 	delete(s.busy, id)
 	s.mu.Unlock()
 }
 
-// judge classifies a failed file system change. A full disk and descriptor exhaustion are transient; any other error permanently fails the store.
-func (s *Store) judge(err error) error {
+// handleIOError classifies a failed file system change. A full disk and descriptor exhaustion are transient; any other error permanently fails the store.
+func (s *Store) handleIOError(err error) error {
 	if err == nil {
 		return nil
 	}
 	if errors.Is(err, vfs.ErrNoSpace) {
 		return fmt.Errorf("%w: %w", storage.ErrDiskFull, err)
 	}
-	if passes(err) {
+	if isOutOfDescriptors(err) {
 		return err
 	}
 	s.fail(err)
 	return fmt.Errorf("%w: %w", storage.ErrStorageFailed, err)
 }
 
-// passes reports whether err is descriptor exhaustion, which has no side effects and is retryable.
-func passes(err error) bool {
+// isOutOfDescriptors reports whether err is descriptor exhaustion, which has no side effects and is retryable.
+func isOutOfDescriptors(err error) bool {
 	return errors.Is(err, vfs.ErrExhausted)
 }
 
-// insist retries do until it gets its file descriptors or the store fails.
-func (s *Store) insist(do func() error) error {
+// retryWhileOutOfDescriptors retries do until it gets its file descriptors or the store fails.
+func (s *Store) retryWhileOutOfDescriptors(do func() error) error {
 	const pause = 100 * time.Millisecond
 	for told := false; ; told = true {
 		err := do()
-		if !passes(err) {
+		if !isOutOfDescriptors(err) {
 			return err
 		}
 		if !told {
@@ -258,9 +258,9 @@ func (s *Store) CheckSpace() (reserve uint64) {
 		return 0
 	}
 	reserve = s.reserve(total)
-	full := free < reserve+uint64(s.wanting.Load())
+	full := free < reserve+uint64(s.refusedBytes.Load())
 	if !full {
-		s.wanting.Store(0)
+		s.refusedBytes.Store(0)
 	}
 	if full != s.diskFull.Swap(full) {
 		s.log.Warn("disk space", "full", full, "free_bytes", free, "reserve_bytes", reserve)
@@ -279,8 +279,8 @@ func (c Config) Reserve(total uint64) uint64 { return cmp.Or(c.DiskReserve, min(
 
 func (s *Store) reserve(total uint64) uint64 { return s.cfg.Reserve(total) }
 
-// Short returns the bytes to free for free space to reach the given multiple of the reserve, or 0 if unknown.
-func (s *Store) Short(times uint64) uint64 {
+// SpaceShortfall returns the bytes to free for free space to reach the given multiple of the reserve, or 0 if unknown.
+func (s *Store) SpaceShortfall(times uint64) uint64 {
 	free, total, err := s.fs.Space(".")
 	if err != nil {
 		return 0
@@ -339,14 +339,14 @@ func (s *Store) Live() []storage.SegmentID {
 // List returns the segment ids that this directory holds a file of, in no order. It reads names only.
 func (s *Store) List() ([]storage.SegmentID, error) {
 	var out []storage.SegmentID
-	err := folder.Walk(s.fs, func(id storage.SegmentID) { out = append(out, id) })
+	err := layout.Walk(s.fs, func(id storage.SegmentID) { out = append(out, id) })
 	return out, err
 }
 
 // ListTopic is List for one topic.
 func (s *Store) ListTopic(topic storage.TopicUID) ([]storage.SegmentID, error) {
 	var out []storage.SegmentID
-	err := folder.WalkTopic(s.fs, topic, func(id storage.SegmentID) { out = append(out, id) })
+	err := layout.WalkTopic(s.fs, topic, func(id storage.SegmentID) { out = append(out, id) })
 	return out, err
 }
 

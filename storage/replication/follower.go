@@ -52,8 +52,8 @@ func AnswerTo(err error, end storage.End) (a Answer, ok bool) {
 	return Answer{}, false
 }
 
-// final returns the error for a permanent rejection, or nil.
-func (a Answer) final() error {
+// permanentError returns the error for a permanent rejection, or nil.
+func (a Answer) permanentError() error {
 	switch a.Kind {
 	case AnswerFenced:
 		return storage.ErrFenced
@@ -100,26 +100,26 @@ type mark struct {
 //
 // A follower is live, behind (more than Limits.Live is unconfirmed; it catches up from the log until half of that remains), paused (busy, unreachable or not yet opened; until Resume), or gone (permanently failed).
 type Follower struct {
-	limits    Limits
-	next      storage.End // everything appended lies below
-	pos       int64       // bytes appended
-	confirmed storage.End // highest end that the replica acknowledged
-	sure      int64       // a lower bound
-	cursor    storage.End // everything below was sent or is already on the replica
-	attempt   uint32      // incremented on rewind, so that older calls do not move cursor
-	calls     int
-	opened    bool
-	paused    bool
-	behind    bool
-	gone      error
-	marks     [followerMarks]mark // a ring, oldest first from head
-	head, n   int
+	limits         Limits
+	next           storage.End // everything appended lies below
+	pos            int64       // bytes appended
+	confirmed      storage.End // highest end that the replica acknowledged
+	confirmedBytes int64       // a lower bound
+	cursor         storage.End // everything below was sent or is already on the replica
+	attempt        uint32      // incremented on rewind, so that older calls do not move cursor
+	calls          int
+	opened         bool
+	paused         bool
+	behind         bool
+	gone           error
+	marks          [followerMarks]mark // a ring, oldest first from head
+	head, n        int
 }
 
 // Call identifies an append request in flight.
 type Call struct {
 	from, end storage.End
-	sure      storage.End // confirmed when it was sent
+	confirmed storage.End // confirmed when it was sent
 	attempt   uint32
 }
 
@@ -141,17 +141,17 @@ func (f *Follower) Appended(end storage.End, bytes int64) {
 		return
 	}
 	f.next, f.pos = end, f.pos+bytes
-	if last := f.newest(); f.n == 0 || f.pos-last.pos >= f.limits.Live/followerMarks {
+	if last := f.newestMark(); f.n == 0 || f.pos-last.pos >= f.limits.Live/followerMarks {
 		if f.n == followerMarks {
 			f.head, f.n = (f.head+1)%followerMarks, f.n-1
 		}
 		f.marks[(f.head+f.n)%followerMarks] = mark{f.next, f.pos}
 		f.n++
 	}
-	f.measure()
+	f.updateLag()
 }
 
-func (f *Follower) newest() mark { return f.marks[(f.head+f.n+followerMarks-1)%followerMarks] }
+func (f *Follower) newestMark() mark { return f.marks[(f.head+f.n+followerMarks-1)%followerMarks] }
 
 // Opened tells that the replica has confirmed the opening of the segment, as an OK, Gap or Busy does too: from then on an Unknown is final.
 func (f *Follower) Opened() { f.opened = true }
@@ -170,7 +170,7 @@ func (f *Follower) Sent(from storage.Offset, end storage.End) Call {
 	if f.cursor == storage.EndBefore(from) {
 		f.cursor = max(f.cursor, end)
 	}
-	return Call{from: storage.EndBefore(from), end: end, sure: f.confirmed, attempt: f.attempt}
+	return Call{from: storage.EndBefore(from), end: end, confirmed: f.confirmed, attempt: f.attempt}
 }
 
 // Answer handles the replica's response to a call. On VerdictCount, a.End is durable on the replica and counts toward the quorum.
@@ -188,36 +188,36 @@ func (f *Follower) Answer(c Call, a Answer) Verdict {
 			f.cursor = min(f.confirmed, f.next) // an end beyond next stops the primary; there is nothing to ship in any case
 		}
 		if current && a.End < c.end {
-			f.back(a.End)
+			f.rewind(a.End)
 		}
-		f.measure()
+		f.updateLag()
 		return VerdictCount
 	case AnswerGap:
 		f.opened = true
-		if a.End < c.sure { // the replica has lost data that it confirmed before this call
-			return f.end(fmt.Errorf("replica is at %d and had confirmed %d: %w", a.End, c.sure, storage.ErrConflict))
+		if a.End < c.confirmed { // the replica has lost data that it confirmed before this call
+			return f.failPermanently(fmt.Errorf("replica is at %d and had confirmed %d: %w", a.End, c.confirmed, storage.ErrConflict))
 		}
 		if current {
-			f.back(a.End)
+			f.rewind(a.End)
 		}
 		return VerdictShip
 	case AnswerBusy:
 		f.opened = true
 		if current {
-			f.back(a.End)
+			f.rewind(a.End)
 		}
 		f.paused = true
 		return VerdictPause
 	case AnswerUnknown:
 		if f.opened {
-			return f.end(storage.ErrUnknownSegment)
+			return f.failPermanently(storage.ErrUnknownSegment)
 		}
-		return f.lost(current)
+		return f.handleLostCall(current)
 	}
-	if err := a.final(); err != nil {
-		return f.end(err)
+	if err := a.permanentError(); err != nil {
+		return f.failPermanently(err)
 	}
-	return f.lost(current)
+	return f.handleLostCall(current)
 }
 
 // Lost records that a call got no response, so its outcome is unknown. After Resume, replication restarts from the confirmed end.
@@ -226,12 +226,12 @@ func (f *Follower) Lost(c Call) Verdict {
 	if f.gone != nil {
 		return VerdictGone
 	}
-	return f.lost(c.attempt == f.attempt)
+	return f.handleLostCall(c.attempt == f.attempt)
 }
 
-func (f *Follower) lost(current bool) Verdict {
+func (f *Follower) handleLostCall(current bool) Verdict {
 	if current {
-		f.back(f.confirmed)
+		f.rewind(f.confirmed)
 		f.paused = true
 	}
 	if f.paused {
@@ -240,36 +240,36 @@ func (f *Follower) lost(current bool) Verdict {
 	return VerdictShip
 }
 
-// back moves the send cursor back to end, but not below the confirmed end, because responses can be reordered.
-func (f *Follower) back(end storage.End) {
+// rewind moves the send cursor back to end, but not below the confirmed end, because responses can be reordered.
+func (f *Follower) rewind(end storage.End) {
 	f.cursor = min(max(end, f.confirmed), f.next)
 	f.attempt++
 }
 
-func (f *Follower) end(why error) Verdict {
+func (f *Follower) failPermanently(why error) Verdict {
 	f.gone = why
 	return VerdictGone
 }
 
-// Bound changes Limits.Live, so that many followers can share one memory budget.
-func (f *Follower) Bound(live int64) {
+// SetLiveLimit changes Limits.Live, so that many followers can share one memory budget.
+func (f *Follower) SetLiveLimit(live int64) {
 	f.limits.Live = live
-	f.measure()
+	f.updateLag()
 }
 
 // Resume ends a pause.
 func (f *Follower) Resume() { f.paused = false }
 
-// measure moves the follower between the live path and catching up.
-func (f *Follower) measure() {
+// updateLag moves the follower between the live path and catching up.
+func (f *Follower) updateLag() {
 	for f.n > 0 && f.marks[f.head].end <= f.confirmed {
-		f.sure = f.marks[f.head].pos
+		f.confirmedBytes = f.marks[f.head].pos
 		f.head, f.n = (f.head+1)%followerMarks, f.n-1
 	}
 	if f.confirmed >= f.next {
-		f.sure = f.pos
+		f.confirmedBytes = f.pos
 	}
-	switch lag := f.pos - f.sure; {
+	switch lag := f.pos - f.confirmedBytes; {
 	case lag > f.limits.Live:
 		f.behind = true
 	case lag <= f.limits.Live/2:
@@ -277,8 +277,8 @@ func (f *Follower) measure() {
 	}
 }
 
-// Keep returns the first offset that the primary must keep in memory for this follower, or false if it is behind or gone.
-func (f *Follower) Keep() (storage.Offset, bool) {
+// RetainFrom returns the first offset that the primary must keep in memory for this follower, or false if it is behind or gone.
+func (f *Follower) RetainFrom() (storage.Offset, bool) {
 	return f.confirmed.Next(), f.gone == nil && !f.behind
 }
 
@@ -295,4 +295,4 @@ func (f *Follower) Paused() bool { return f.gone == nil && f.paused }
 func (f *Follower) Gone() error { return f.gone }
 
 // Lag is how many bytes are appended and not confirmed, rounded up by at most 1/32 of Limits.Live.
-func (f *Follower) Lag() int64 { return f.pos - f.sure }
+func (f *Follower) Lag() int64 { return f.pos - f.confirmedBytes }

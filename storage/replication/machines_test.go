@@ -20,17 +20,17 @@ func TestPrimaryOfAnotherBootIsRefused(t *testing.T) {
 	}
 }
 
-func TestPrimary(t *testing.T) {
+func TestPrimaryAssignsAndCommitsOffsets(t *testing.T) {
 	inv.Covers(t, "INV-D16")
 	set := []storage.BrokerID{1, 2, 3}
 	p, err := NewPrimary(set, 2, 10, 1, 1)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := p.Take(0); !errors.Is(err, storage.ErrInvalid) {
+	if _, err := p.AssignOffsets(0); !errors.Is(err, storage.ErrInvalid) {
 		t.Errorf("a batch that takes no offset: %v", err)
 	}
-	if base, err := p.Take(5); err != nil || base != 10 {
+	if base, err := p.AssignOffsets(5); err != nil || base != 10 {
 		t.Fatalf("first batch at %d, %v", base, err)
 	}
 	if c := p.Confirm(1, 15); c != 10 {
@@ -45,17 +45,17 @@ func TestPrimary(t *testing.T) {
 	if c := p.Confirm(3, 11); c != 13 {
 		t.Errorf("committed fell to %d", c)
 	}
-	if _, err := p.Take(uint32(1)); err != nil {
+	if _, err := p.AssignOffsets(uint32(1)); err != nil {
 		t.Error(err)
 	}
-	p.GiveBack(15)
+	p.ReleaseOffsets(15)
 	if p.Next() != 15 {
 		t.Errorf("next is %d after an append that was refused", p.Next())
 	}
 	if p.Confirm(2, 16); p.stopped == nil {
 		t.Error("an end beyond everything assigned does not stop the primary")
 	}
-	if _, err := p.Take(1); !errors.Is(err, storage.ErrConflict) {
+	if _, err := p.AssignOffsets(1); !errors.Is(err, storage.ErrConflict) {
 		t.Errorf("a stopped primary takes: %v", err)
 	}
 	if why, urgent, due := p.Due(); why != ReasonFenced || !urgent || !due {
@@ -63,7 +63,7 @@ func TestPrimary(t *testing.T) {
 	}
 }
 
-func TestConfirmTakesNoMemory(t *testing.T) {
+func TestConfirmDoesNotAllocate(t *testing.T) {
 	p, err := NewPrimary([]storage.BrokerID{1, 2, 3}, 2, 0, 1, 1)
 	if err != nil {
 		t.Fatal(err)
@@ -71,9 +71,9 @@ func TestConfirmTakesNoMemory(t *testing.T) {
 	f := NewFollower(0, Limits{})
 	m := NewReplica(0)
 	n := testing.AllocsPerRun(1000, func() {
-		base, _ := p.Take(1)
+		base, _ := p.AssignOffsets(1)
 		end := storage.EndAfter(base, 1)
-		if step, err := m.Take(FromPrimary, base, end); err != nil || step != StepQueue {
+		if step, err := m.CheckAppend(FromPrimary, base, end); err != nil || step != StepQueue {
 			t.Fatal(step, err)
 		}
 		m.Extended(end)
@@ -97,7 +97,7 @@ func TestSlowFollowerIsBounded(t *testing.T) {
 	f := NewFollower(100, Limits{Live: 1000, Calls: 2})
 	end := storage.End(100)
 	held := func() (n int64) { // bytes that Keep makes the primary hold: 10 per offset
-		if from, ok := f.Keep(); ok {
+		if from, ok := f.RetainFrom(); ok {
 			n = int64(end.Next()-from) * 10
 		}
 		return n
@@ -135,7 +135,7 @@ func TestSlowFollowerIsBounded(t *testing.T) {
 }
 
 // A reordered response must not be mistaken for data loss.
-func TestLostConfirmedData(t *testing.T) {
+func TestFollowerThatLostConfirmedDataIsDropped(t *testing.T) {
 	f := NewFollower(0, Limits{})
 	f.Appended(10, 1)
 	f.Appended(20, 1)
@@ -153,7 +153,7 @@ func TestLostConfirmedData(t *testing.T) {
 	}
 }
 
-func TestAnswers(t *testing.T) {
+func TestAnswerToMapsErrors(t *testing.T) {
 	inv.Covers(t, "INV-D10")
 	for _, c := range []struct {
 		err  error
@@ -181,17 +181,17 @@ func TestAnswers(t *testing.T) {
 }
 
 // The same holds for sealed and dropped replicas.
-func TestFencedReplicaTellsNoEnd(t *testing.T) {
+func TestFencedReplicaReportsNoEnd(t *testing.T) {
 	inv.Covers(t, "INV-D10", "INV-S5", "INV-D7", "INV-D15", "INV-D12")
 	r := NewReplica(5)
 	take := func(from Origin, first storage.Offset, end storage.End, want Step, wantErr error) {
 		t.Helper()
-		if step, err := r.Take(from, first, end); step != want || !errors.Is(err, wantErr) {
+		if step, err := r.CheckAppend(from, first, end); step != want || !errors.Is(err, wantErr) {
 			t.Errorf("batch %d to %d: %d %v, want %d %v", first, end, step, err, want, wantErr)
 		}
 	}
 	take(FromPrimary, 6, 8, 0, storage.ErrGap)
-	take(FromPass, 5, 8, 0, storage.ErrConflict)
+	take(FromSealer, 5, 8, 0, storage.ErrConflict)
 	take(FromPrimary, 5, 8, StepQueue, nil)
 	r.Extended(8)
 	take(FromPrimary, 5, 8, StepWait, nil)
@@ -211,7 +211,7 @@ func TestFencedReplicaTellsNoEnd(t *testing.T) {
 	if err := r.Vote(); err != nil {
 		t.Error(err)
 	}
-	take(FromPass, 8, 9, StepQueue, nil)
+	take(FromSealer, 8, 9, StepQueue, nil)
 	r.Extended(9)
 	if err := r.Vote(); !errors.Is(err, storage.ErrUnavailable) {
 		t.Errorf("a vote for what is not durable: %v", err)

@@ -54,8 +54,8 @@ func (p *Primary) Next() storage.Offset { return p.next }
 // Committed is the end that a quorum has confirmed. It never falls.
 func (p *Primary) Committed() storage.End { return p.committed }
 
-// Take assigns the next n offsets, at least one (INV-D16). It fails with the reason once the primary has stopped.
-func (p *Primary) Take(n uint32) (storage.Offset, error) {
+// AssignOffsets assigns the next n offsets, at least one (INV-D16). It fails with the reason once the primary has stopped.
+func (p *Primary) AssignOffsets(n uint32) (storage.Offset, error) {
 	if p.stopped != nil {
 		return 0, p.stopped
 	}
@@ -70,8 +70,8 @@ func (p *Primary) Take(n uint32) (storage.Offset, error) {
 	return base, nil
 }
 
-// GiveBack undoes the last AssignOffsets, after its append was rejected without being queued.
-func (p *Primary) GiveBack(base storage.Offset) { p.next = base }
+// ReleaseOffsets undoes the last AssignOffsets, after its append was rejected without being queued.
+func (p *Primary) ReleaseOffsets(base storage.Offset) { p.next = base }
 
 // Confirm records a member's acknowledged end and returns the committed end. An end past the assigned offsets implies another writer, so the primary stops and the segment must be sealed.
 func (p *Primary) Confirm(member storage.BrokerID, end storage.End) storage.End {

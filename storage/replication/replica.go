@@ -29,7 +29,7 @@ type Origin uint8
 // Origins.
 const (
 	FromPrimary Origin = iota + 1 // an append: only onto an open replica
-	FromPass                      // a recovered batch: only onto a fenced one
+	FromSealer                    // a recovered batch: only onto a fenced one
 )
 
 // Step is the next action for an accepted batch.
@@ -129,12 +129,12 @@ func (r *Replica) OpenDurable() bool { return r.openDurable }
 // Cutting reports whether a truncation is queued but not yet applied.
 func (r *Replica) Cutting() bool { return r.cutting }
 
-// Take decides how to handle the batches in [first, end). Errors leave the state unchanged, and AnswerTo maps them to responses: storage.ErrUnknownSegment, ErrFenced, ErrSealed, ErrDamaged, ErrGap (not at the replica's end), ErrStaleBoot (restarted), ErrConflict (recovered batches on an unfenced replica), ErrUnavailable (recovering or being sealed).
-func (r *Replica) Take(from Origin, first storage.Offset, end storage.End) (Step, error) {
+// CheckAppend decides how to handle the batches in [first, end). Errors leave the state unchanged, and AnswerTo maps them to responses: storage.ErrUnknownSegment, ErrFenced, ErrSealed, ErrDamaged, ErrGap (not at the replica's end), ErrStaleBoot (restarted), ErrConflict (recovered batches on an unfenced replica), ErrUnavailable (recovering or being sealed).
+func (r *Replica) CheckAppend(from Origin, first storage.Offset, end storage.End) (Step, error) {
 	if r.state == StateAbsent && from == FromPrimary && r.rules.off(ruleNoCreate) {
 		*r = Replica{state: StateOpen, queued: storage.EndBefore(first), durable: storage.EndBefore(first), rules: r.rules}
 	}
-	if err := r.refuses(from); err != nil {
+	if err := r.checkWritable(from); err != nil {
 		return 0, err
 	}
 	switch {
@@ -157,7 +157,7 @@ func (r *Replica) Replayed(end storage.End) Step {
 	return StepNow
 }
 
-func (r *Replica) refuses(from Origin) error {
+func (r *Replica) checkWritable(from Origin) error {
 	switch {
 	case r.state == StateAbsent, r.state == StateDropped:
 		return storage.ErrUnknownSegment
@@ -171,7 +171,7 @@ func (r *Replica) refuses(from Origin) error {
 		return fmt.Errorf("replica is being recovered: %w", storage.ErrUnavailable)
 	case from == FromPrimary && r.restarted:
 		return storage.ErrStaleBoot
-	case from == FromPass && r.state != StateFenced:
+	case from == FromSealer && r.state != StateFenced:
 		return fmt.Errorf("replica is not fenced: %w", storage.ErrConflict)
 	case r.unverified:
 		return fmt.Errorf("replica was not verified since the restart: %w", storage.ErrStaleBoot)

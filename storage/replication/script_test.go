@@ -74,7 +74,7 @@ type script struct {
 	primary  *Primary
 	follower *Follower
 	replica  Replica
-	pass     *Pass
+	pass     *Sealer
 	calls    map[string]Call
 	world    *world
 }
@@ -138,7 +138,7 @@ func (s *script) doPrimary(what string, a args) (string, error) {
 		}
 		s.primary, p = made, made
 	case "take":
-		base, err := p.Take(uint32(a.n(0)))
+		base, err := p.AssignOffsets(uint32(a.n(0)))
 		if err != nil {
 			return "refused: " + err.Error(), nil
 		}
@@ -206,7 +206,7 @@ func describe(f *Follower) string {
 	if f.Behind() {
 		out += ", behind"
 	}
-	if from, ok := f.Keep(); ok && f.Lag() > 0 {
+	if from, ok := f.RetainFrom(); ok && f.Lag() > 0 {
 		out += fmt.Sprintf(", keep from %d", from)
 	}
 	return out
@@ -236,10 +236,10 @@ func (s *script) doReplica(what string, a args) (string, error) {
 	case "append", "recovered": // first end
 		from := FromPrimary
 		if what == "recovered" {
-			from = FromPass
+			from = FromSealer
 		}
 		var step Step
-		step, err = r.Take(from, storage.Offset(a.n(0)), a.end(1))
+		step, err = r.CheckAppend(from, storage.Offset(a.n(0)), a.end(1))
 		if said = [...]string{"", "queue; ", "wait; ", "now; "}[step]; step == StepQueue {
 			r.Extended(a.end(1))
 		}
@@ -292,7 +292,7 @@ func (s *script) doPass(what string, a args) (string, error) {
 	var orders []Order
 	switch what {
 	case "new": // n q reason
-		s.pass = NewPass(set(a.n(0)), int(a.n(1)), Reason(a[2]))
+		s.pass = NewSealer(set(a.n(0)), int(a.n(1)), Reason(a[2]))
 		if a.has("patient") {
 			s.pass.WaitForMore()
 		}
@@ -301,7 +301,7 @@ func (s *script) doPass(what string, a args) (string, error) {
 			for k := range a[i+1:] {
 				gone = append(gone, a.broker(i+1+k))
 			}
-			s.pass.GiveUp(gone, 5)
+			s.pass.DeclareLost(gone, 5)
 		}
 		return describeOrders(s.pass.Begin()), nil
 	case "answered":

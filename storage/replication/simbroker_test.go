@@ -504,7 +504,7 @@ func (b *simBroker) extend(from Origin, seg int, x simBatch) error {
 	}
 	if c == nil {
 		m := Replica{rules: b.w.cfg.rules}
-		if _, err := m.Take(from, x.base, x.end()); err != nil {
+		if _, err := m.CheckAppend(from, x.base, x.end()); err != nil {
 			return err
 		}
 		c = b.open(seg, storage.EndBefore(x.base), func(bool) {}) // only with the rule off
@@ -513,12 +513,12 @@ func (b *simBroker) extend(from Origin, seg int, x simBatch) error {
 		b.w.branch("disk full")
 		return storage.ErrDiskFull
 	}
-	step, err := c.m.Take(from, x.base, x.end())
+	step, err := c.m.CheckAppend(from, x.base, x.end())
 	if err != nil || step != StepQueue {
 		return err
 	}
 	kind := entryAppend
-	if from == FromPass {
+	if from == FromSealer {
 		kind = entryRecovered
 	}
 	c.push(x)

@@ -41,14 +41,14 @@ func (s *session) produce() bool {
 		return false
 	}
 	n := uint32(1 + w.r.IntN(3))
-	base, err := s.p.Take(n)
+	base, err := s.p.AssignOffsets(n)
 	if err != nil {
 		w.branch("primary has stopped")
 		return false
 	}
 	w.content++
 	x := simBatch{base: base, n: n, content: w.content*2 + 1}
-	step, err := c.m.Take(FromPrimary, x.base, x.end())
+	step, err := c.m.CheckAppend(FromPrimary, x.base, x.end())
 	if err == nil && step != StepQueue {
 		err = storage.ErrConflict
 	}
@@ -59,7 +59,7 @@ func (s *session) produce() bool {
 		err = storage.ErrStorageFailed
 	}
 	if err != nil {
-		s.p.GiveBack(base)
+		s.p.ReleaseOffsets(base)
 		w.branch("refused before append")
 		if !errors.Is(err, storage.ErrDiskFull) && !errors.Is(err, storage.ErrUnavailable) {
 			s.p.Gone(s.b.id(), err)
@@ -138,7 +138,7 @@ func (s *session) ship(i int) bool {
 		return false
 	}
 	var batches []simBatch
-	if keep, mem := f.Keep(); mem && keep <= from {
+	if keep, mem := f.RetainFrom(); mem && keep <= from {
 		for _, x := range s.mem {
 			if x.base >= from && x.end() <= to && len(batches) < 3 {
 				batches = append(batches, x)
@@ -190,7 +190,7 @@ func (s *session) ship(i int) bool {
 
 // simPass is a pass as a coordinator runs it.
 type simPass struct {
-	*Pass
+	*Sealer
 	m       *simSegment
 	at      nodeID
 	why     Reason
@@ -210,7 +210,7 @@ func (w *world) beginPass(m *simSegment, why Reason) {
 	if w.cfg.lax&laxLivePolicy != 0 {
 		q = min(w.policy.q(), len(set))
 	}
-	p := &simPass{Pass: NewPass(set, q, why), m: m, at: at, why: why, votes: map[storage.BrokerID]bool{}}
+	p := &simPass{Sealer: NewSealer(set, q, why), m: m, at: at, why: why, votes: map[storage.BrokerID]bool{}}
 	p.rules = w.cfg.rules
 	if w.chance(.5) {
 		p.WaitForMore()
@@ -387,7 +387,7 @@ func (b *simBroker) onExtend(m *simSegment, o Order, done func(storage.Digest), 
 					failed(false)
 					return
 				}
-				if err := b.extend(FromPass, m.seq, x); err != nil {
+				if err := b.extend(FromSealer, m.seq, x); err != nil {
 					b.w.branch("recovered batch refused")
 					failed(false)
 					return

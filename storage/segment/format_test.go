@@ -126,8 +126,8 @@ func TestNewerVersionsAreRefused(t *testing.T) {
 	}
 }
 
-// TestEveryFlippedBitIsSeen: in header, batches and footer, by Verify.
-func TestEveryFlippedBitIsSeen(t *testing.T) {
+// TestVerifyDetectsEveryBitFlip: in header, batches and footer, by Verify.
+func TestVerifyDetectsEveryBitFlip(t *testing.T) {
 	inv.Covers(t, "INV-H1", "INV-R3")
 	file, _ := sampleFile(t, sampleHeader(), 3, 20)
 	for i := range file {
@@ -150,7 +150,7 @@ func TestEveryFlippedBitIsSeen(t *testing.T) {
 	}
 }
 
-func TestADroppedBatchIsSeen(t *testing.T) {
+func TestVerifyDetectsMissingBatch(t *testing.T) {
 	inv.Covers(t, "INV-H1")
 	h := sampleHeader()
 	file, tally := sampleFile(t, h, 4, 40)

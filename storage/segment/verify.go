@@ -63,7 +63,7 @@ func Scan(f io.ReaderAt, t *Tally, limit int64, fn func(h *batch.Header, raw []b
 				return &Damage{t.Pos, fmt.Errorf("batch of %d bytes runs over the end of the data at %d", need, limit)}
 			}
 			if len(rest) >= need {
-				if err := scanned(t, rest[:need], fn); err != nil {
+				if err := addVerifiedBatch(t, rest[:need], fn); err != nil {
 					return err
 				}
 				continue
@@ -88,7 +88,7 @@ func Scan(f io.ReaderAt, t *Tally, limit int64, fn func(h *batch.Header, raw []b
 	return nil
 }
 
-func scanned(t *Tally, raw []byte, fn func(h *batch.Header, raw []byte) error) error {
+func addVerifiedBatch(t *Tally, raw []byte, fn func(h *batch.Header, raw []byte) error) error {
 	h, err := batch.Verify(raw)
 	if err != nil {
 		return &Damage{t.Pos, err}
@@ -144,13 +144,13 @@ func Verify(f io.ReaderAt, size int64, fn func(h *batch.Header, raw []byte) erro
 	if err := Scan(f, &t, said.Pos, fn); err != nil {
 		return h, t, err
 	}
-	if err := equalFooter(f, &t, size); err != nil {
+	if err := checkFooter(f, &t, size); err != nil {
 		return h, t, err
 	}
 	return h, t, nil
 }
 
-func equalFooter(f io.ReaderAt, t *Tally, size int64) error {
+func checkFooter(f io.ReaderAt, t *Tally, size int64) error {
 	want := t.Footer()
 	if int64(len(want)) != size-t.Pos {
 		return &Damage{t.Pos, fmt.Errorf("footer has %d bytes, expected %d", size-t.Pos, len(want))}
@@ -189,14 +189,14 @@ func RebuildFooter(f io.ReaderAt, size int64, want *Tally) (pos int64, footer []
 		return 0, nil, scanErr
 	}
 	footer = t.Footer()
-	if t.Pos+int64(len(footer)) != size && !cutShort(f, t.Pos, size, footer) {
+	if t.Pos+int64(len(footer)) != size && !isTruncatedFooter(f, t.Pos, size, footer) {
 		return 0, nil, &Damage{t.Pos, fmt.Errorf("%d bytes follow the last batch that verifies, its footer would be %d: %w", size-t.Pos, len(footer), storage.ErrCorrupt)}
 	}
 	return t.Pos, footer, nil
 }
 
-// cutShort reports whether the bytes from pos are a prefix of footer that is long enough to prove that no batch is missing.
-func cutShort(f io.ReaderAt, pos, size int64, footer []byte) bool {
+// isTruncatedFooter reports whether the bytes from pos are a prefix of footer that is long enough to prove that no batch is missing.
+func isTruncatedFooter(f io.ReaderAt, pos, size int64, footer []byte) bool {
 	if size < pos+footerProof || size > pos+int64(len(footer)) {
 		return false
 	}

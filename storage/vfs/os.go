@@ -311,12 +311,12 @@ func (o *OS) SyncDir(name string) error {
 
 // SyncFS implements FS.
 func (o *OS) SyncFS(name string) error {
-	return o.withAny(name, syncFS, "syncfs")
+	return o.withDescriptor(name, syncFS, "syncfs")
 }
 
 // Space implements FS. What is free for root only does not count.
 func (o *OS) Space(name string) (free, total uint64, err error) {
-	err = o.withAny(name, func(fd int) error {
+	err = o.withDescriptor(name, func(fd int) error {
 		var st unix.Statfs_t
 		if err := retry(func() error { return unix.Fstatfs(fd, &st) }); err != nil {
 			return err
@@ -328,8 +328,8 @@ func (o *OS) Space(name string) (free, total uint64, err error) {
 	return free, total, err
 }
 
-// withAny opens a file or directory for a call that only needs a descriptor.
-func (o *OS) withAny(name string, call func(fd int) error, op string) error {
+// withDescriptor opens a file or directory for a call that only needs a descriptor.
+func (o *OS) withDescriptor(name string, call func(fd int) error, op string) error {
 	clean, err := CleanName(name)
 	if err != nil {
 		return err
@@ -373,7 +373,7 @@ type osFile struct {
 
 var _ File = (*osFile)(nil)
 
-func (h *osFile) fail(op string, err error) error {
+func (h *osFile) pathError(op string, err error) error {
 	return &fs.PathError{Op: op, Path: h.name, Err: err}
 }
 
@@ -384,7 +384,7 @@ func (h *osFile) ReadAt(p []byte, off int64) (int, error) {
 		return n, mapErr(err)
 	}
 	if err := CheckAligned(p, off); err != nil {
-		return 0, h.fail("read", err)
+		return 0, h.pathError("read", err)
 	}
 	// After a partial last block, os.File would retry at an unaligned offset.
 	done := 0
@@ -410,11 +410,11 @@ func (h *osFile) ReadAt(p []byte, off int64) (int, error) {
 // WriteAt implements File.
 func (h *osFile) WriteAt(p []byte, off int64) (int, error) {
 	if h.readOnly {
-		return 0, h.fail("write", fs.ErrPermission)
+		return 0, h.pathError("write", fs.ErrPermission)
 	}
 	if h.direct {
 		if err := CheckAligned(p, off); err != nil {
-			return 0, h.fail("write", err)
+			return 0, h.pathError("write", err)
 		}
 	}
 	n, err := h.f.WriteAt(p, off)
@@ -436,7 +436,7 @@ func (h *osFile) Size() (int64, error) {
 // Truncate implements File.
 func (h *osFile) Truncate(size int64) error {
 	if h.readOnly {
-		return h.fail("truncate", fs.ErrPermission)
+		return h.pathError("truncate", fs.ErrPermission)
 	}
 	return mapErr(h.f.Truncate(size))
 }
@@ -444,10 +444,10 @@ func (h *osFile) Truncate(size int64) error {
 // Allocate implements File.
 func (h *osFile) Allocate(off, n int64) error {
 	if h.readOnly {
-		return h.fail("allocate", fs.ErrPermission)
+		return h.pathError("allocate", fs.ErrPermission)
 	}
 	if off < 0 || n <= 0 {
-		return h.fail("allocate", fs.ErrInvalid)
+		return h.pathError("allocate", fs.ErrInvalid)
 	}
 	return onFile(h, "allocate", func(fd int) error { return allocate(fd, off, n) })
 }

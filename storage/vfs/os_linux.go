@@ -20,20 +20,20 @@ func syncFS(fd int) error {
 	if err := retry(func() error { return unix.Syncfs(fd) }); err != nil {
 		return err
 	}
-	if !syncTells() {
+	if !syncfsReportsErrors() {
 		return errors.ErrUnsupported
 	}
 	return nil
 }
 
-// syncTells reports whether this kernel's syncfs returns write errors.
-var syncTells = sync.OnceValue(func() bool {
+// syncfsReportsErrors reports whether this kernel's syncfs returns write errors.
+var syncfsReportsErrors = sync.OnceValue(func() bool {
 	var u unix.Utsname
-	return unix.Uname(&u) == nil && tellsFailedWrites(unix.ByteSliceToString(u.Release[:]))
+	return unix.Uname(&u) == nil && kernelReportsSyncfsErrors(unix.ByteSliceToString(u.Release[:]))
 })
 
-// tellsFailedWrites is true from Linux 5.8 on.
-func tellsFailedWrites(release string) bool {
+// kernelReportsSyncfsErrors is true from Linux 5.8 on.
+func kernelReportsSyncfsErrors(release string) bool {
 	var major, minor int
 	if _, err := fmt.Sscanf(release, "%d.%d", &major, &minor); err != nil {
 		return false

@@ -92,7 +92,7 @@ func BenchmarkSequentialRead(b *testing.B) {
 					}
 					at = got[len(got)-1].Header.End().Next()
 					if pace, near := r.NearEnd(m.Object, at); near && i+1 < len(segs) {
-						r.Ahead(segs[i+1].Object, pace)
+						r.Prefetch(segs[i+1].Object, pace)
 					}
 				}
 			}

@@ -9,22 +9,22 @@ import (
 
 // chunkID identifies a chunk of an object. footerChunk denotes its footer, and scanChunk a footer rebuilt from its batches.
 type chunkID struct {
-	of  *Reader // Readers that share a cache may have equal keys
-	key string
-	n   int64
+	reader *Reader // Readers that share a cache may have equal keys
+	key    string
+	n      int64
 }
 
 const (
-	footerOf = -1
-	scanOf   = -2
+	footerChunk = -1
+	scanChunk   = -2
 )
 
 // block is an immutable data chunk or parsed footer.
 type block struct {
-	data  []byte
-	tally *segment.Tally
-	made  bool  // by a scan
-	err   error // of a scan that found damage
+	data    []byte
+	tally   *segment.Tally
+	rebuilt bool  // by a scan
+	err     error // of a scan that found damage
 }
 
 // entryCost approximates the bookkeeping overhead per block, in bytes.
@@ -69,11 +69,11 @@ func (c *cache) get(id chunkID) *block {
 		return nil
 	}
 	c.recent.MoveToFront(e.recent)
-	c.read(e)
+	c.markRead(e)
 	return e.b
 }
 
-func (c *cache) read(e *entry) {
+func (c *cache) markRead(e *entry) {
 	if e.unread != nil {
 		c.unread.Remove(e.unread)
 		e.unread = nil
@@ -116,7 +116,7 @@ func (c *cache) evict(el *list.Element) {
 }
 
 func (c *cache) remove(e *entry) {
-	c.read(e)
+	c.markRead(e)
 	c.recent.Remove(e.recent)
 	delete(c.byID, e.id)
 	c.bytes -= e.cost
@@ -129,17 +129,17 @@ func (c *cache) drop(id chunkID, b *block) {
 	}
 }
 
-// forget drops the blocks of a Reader.
-func (c *cache) forget(r *Reader) {
+// removeReader drops the blocks of a Reader.
+func (c *cache) removeReader(r *Reader) {
 	for id, e := range c.byID {
-		if id.of == r {
+		if id.reader == r {
 			c.remove(e)
 		}
 	}
 }
 
-// expire evicts unused blocks that were prefetched before the given time.
-func (c *cache) expire(before time.Time) {
+// expireUnread evicts unused blocks that were prefetched before the given time.
+func (c *cache) expireUnread(before time.Time) {
 	for el := c.unread.Front(); el != nil; el = c.unread.Front() {
 		if e, _ := el.Value.(*entry); !e.at.Before(before) {
 			return

@@ -41,8 +41,8 @@ type Config struct {
 	InFlightBytes int64
 	// ReaderAheadBytes limits read-ahead per reader. AheadBytes limits all unread prefetched data, including GETs in flight, and is capped at half the cache so that it is not evicted before use. Defaults 64 MiB and 128 MiB; negative disables read-ahead.
 	ReaderAheadBytes, AheadBytes int64
-	// Patience limits the wait for each chunk, including retries, and for the in-flight budget. Default 30 s.
-	Patience time.Duration
+	// StallTimeout limits the wait for each chunk, including retries, and for the in-flight budget. Default 30 s.
+	StallTimeout time.Duration
 }
 
 func (c Config) withDefaults() Config {
@@ -52,7 +52,7 @@ func (c Config) withDefaults() Config {
 	c.InFlightBytes = cmp.Or(c.InFlightBytes, max(128<<20, c.GetBytes))
 	c.AheadBytes = max(0, min(cmp.Or(c.AheadBytes, 128<<20), c.CacheBytes/2))
 	c.ReaderAheadBytes = max(0, min(cmp.Or(c.ReaderAheadBytes, 64<<20), c.AheadBytes))
-	c.Patience = cmp.Or(c.Patience, 30*time.Second)
+	c.StallTimeout = cmp.Or(c.StallTimeout, 30*time.Second)
 	return c
 }
 
@@ -68,7 +68,7 @@ func (c Config) Validate() error {
 	fault(c.ChunkBytes < minChunk, "chunks of %d bytes, at least %d", c.ChunkBytes, minChunk)
 	fault(c.ChunkBytes > 0 && (c.GetBytes < c.ChunkBytes || c.GetBytes%c.ChunkBytes != 0), "GET size %d is not a multiple of chunk size %d", c.GetBytes, c.ChunkBytes)
 	fault(c.InFlightBytes < c.GetBytes, "%d bytes in flight are less than one GET of %d", c.InFlightBytes, c.GetBytes)
-	fault(c.Patience < 0, "negative stall timeout %v", c.Patience)
+	fault(c.StallTimeout < 0, "negative stall timeout %v", c.StallTimeout)
 	return errors.Join(errs...)
 }
 
@@ -147,11 +147,11 @@ type Reader struct {
 	work sync.WaitGroup
 
 	// Under mu.
-	closed  bool
-	flying  map[chunkID]*slot // fetches that callers can join
-	warming map[string]bool   // keys whose footers Prefetch is fetching
-	hints   hints
-	stats   Stats
+	closed   bool
+	inFlight map[chunkID]*slot // fetches that callers can join
+	warming  map[string]bool   // keys whose footers Prefetch is fetching
+	hints    hints
+	stats    Stats
 }
 
 // New makes a Reader. Errors: Config.Validate's.
@@ -167,7 +167,7 @@ func New(cfg Config, deps Deps) (*Reader, error) {
 	// Limit a GET to half the window, so that fetching overlaps reading.
 	r.merge = min(cfg.GetBytes/cfg.ChunkBytes, max(1, r.window/2))
 	r.ctx, r.stop = context.WithCancel(context.Background())
-	r.flying, r.warming = map[chunkID]*slot{}, map[string]bool{}
+	r.inFlight, r.warming = map[chunkID]*slot{}, map[string]bool{}
 	return r, nil
 }
 
@@ -182,7 +182,7 @@ func (r *Reader) Run(ctx context.Context) error {
 	if r.deps.Memory != nil { // free the shared cache for other Readers
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		r.cache.forget(r)
+		r.cache.removeReader(r)
 	}
 	return nil
 }

@@ -22,16 +22,16 @@ func (m *Missing) Error() string { return fmt.Sprintf("object %q: %v: %v", m.Key
 // Unwrap returns ErrGone and the store's error.
 func (m *Missing) Unwrap() []error { return []error{ErrGone, m.Why} }
 
-// Away reports that an object's bucket could not be accessed.
-type Away struct {
+// UnreachableError reports that an object's bucket could not be accessed.
+type UnreachableError struct {
 	Bucket string // URL
 	Why    error
 }
 
-func (a *Away) Error() string { return fmt.Sprintf("bucket %s: %v", a.Bucket, a.Why) }
+func (a *UnreachableError) Error() string { return fmt.Sprintf("bucket %s: %v", a.Bucket, a.Why) }
 
 // Unwrap gives the reason.
-func (a *Away) Unwrap() error { return a.Why }
+func (a *UnreachableError) Unwrap() error { return a.Why }
 
 var errStalled = errors.New("timed out waiting for data from the store")
 
@@ -49,8 +49,8 @@ func (d *Damage) Error() string {
 // Unwrap gives storage.ErrCorrupt.
 func (d *Damage) Unwrap() error { return storage.ErrCorrupt }
 
-// damaged wraps why in a *Damage, unless it is storage.ErrNewerFormat.
-func damaged(key string, pos int64, why error) error {
+// damageError wraps why in a *Damage, unless it is storage.ErrNewerFormat.
+func damageError(key string, pos int64, why error) error {
 	if errors.Is(why, storage.ErrNewerFormat) {
 		return fmt.Errorf("object %q at byte %d: %w", key, pos, why)
 	}
@@ -61,8 +61,8 @@ func damagef(key string, pos int64, format string, args ...any) error {
 	return &Damage{Key: key, Pos: pos, Reason: fmt.Errorf(format, args...)}
 }
 
-// failure converts a failed read at pos to a storage error.
-func failure(o *Object, pos int64, err error) error {
+// mapStoreError converts a failed read at pos to a storage error.
+func mapStoreError(o *Object, pos int64, err error) error {
 	switch {
 	case errors.Is(err, objectstore.ErrNotFound):
 		return fmt.Errorf("read segment %s: %w", o.ID, &Missing{Key: o.Key, Why: err})

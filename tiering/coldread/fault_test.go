@@ -27,7 +27,7 @@ func typed(err error) bool {
 }
 
 // With or without retries, a read returns correct data or a typed error in bounded time, and recovers with the store.
-func TestFaults(t *testing.T) {
+func TestStoreFaultsYieldTypedErrors(t *testing.T) {
 	inv.Covers(t, "INV-T10", "INV-C3", "INV-C10")
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(4, 4)), 60, 3000), base: 5})
 	kinds := []memstore.FaultKind{memstore.Throttle503, memstore.Internal500, memstore.Denied403, memstore.Expired403, memstore.Conflict409,
@@ -54,7 +54,7 @@ func oneFault(t *testing.T, m *made, kind memstore.FaultKind, skip, times int, r
 	put(t, s, m)
 	var b objectstore.Bucket = s
 	if repeat {
-		b = retry.Wrap(s, retry.Config{Silence: 5 * time.Second})
+		b = retry.Wrap(s, retry.Config{IdleTimeout: 5 * time.Second})
 	}
 	r, stop := start(t, Config{ChunkBytes: 16 << 10, GetBytes: 32 << 10}, b)
 	defer stop()
@@ -131,7 +131,7 @@ func TestDamagedObject(t *testing.T) {
 }
 
 // The whole object, its length or one chunk belongs to another segment.
-func TestForeignObject(t *testing.T) {
+func TestForeignObjectIsRejected(t *testing.T) {
 	inv.Covers(t, "INV-T10")
 	even := make([]int, 64)
 	for i := range even {
@@ -184,7 +184,7 @@ func TestForeignObject(t *testing.T) {
 }
 
 // The read resumes mid-chunk, after the last indexed batch.
-func TestForeignChunkBehindAPage(t *testing.T) {
+func TestRefetchedForeignChunkIsRejected(t *testing.T) {
 	inv.Covers(t, "INV-T10")
 	even := make([]int, 64)
 	for i := range even {
@@ -208,7 +208,7 @@ func TestForeignChunkBehindAPage(t *testing.T) {
 	}
 }
 
-func TestDamagedOnTheWay(t *testing.T) {
+func TestTransientCorruptionIsRefetched(t *testing.T) {
 	m := build(t, spec{sizes: []int{20_000, 20_000, 20_000, 20_000}})
 	for skip := range 3 {
 		s := memstore.New(memstore.Config{})
@@ -223,7 +223,7 @@ func TestDamagedOnTheWay(t *testing.T) {
 }
 
 // This includes an object deleted in the middle of a read.
-func TestGone(t *testing.T) {
+func TestMissingObjectReturnsErrGone(t *testing.T) {
 	inv.Covers(t, "INV-C3")
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(9, 9)), 60, 3000)})
 	s := memstore.New(memstore.Config{})

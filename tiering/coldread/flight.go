@@ -19,11 +19,11 @@ type slot struct {
 	pos, n int64 // in the object
 
 	// Under mu until done is closed, then never changed.
-	ahead  bool // prefetched and not yet requested
-	landed bool
-	b      *block
-	err    error
-	done   chan struct{}
+	ahead     bool // prefetched and not yet requested
+	completed bool
+	b         *block
+	err       error
+	done      chan struct{}
 }
 
 // flight is one GET for consecutive slots of an object.
@@ -37,20 +37,20 @@ type flight struct {
 	waiters int // under mu
 }
 
-// get returns chunk n, or the footer for footerChunk and scanChunk (t is then nil). A fetch may include the chunks before upto; those after last count as read-ahead.
-func (r *Reader) get(ctx context.Context, o *Object, t *segment.Tally, n, last, upto int64) (*block, error) {
+// getChunk returns chunk n, or the footer for footerChunk and scanChunk (t is then nil). A fetch may include the chunks before upto; those after last count as read-ahead.
+func (r *Reader) getChunk(ctx context.Context, o *Object, t *segment.Tally, n, last, upto int64) (*block, error) {
 	id := chunkID{r, o.Key, n}
 	r.mu.Lock()
-	if b := r.cached(id); b != nil {
+	if b := r.lookupCached(id); b != nil {
 		r.stats.Hits++
 		r.mu.Unlock()
 		return b, b.err
 	}
-	s := r.flying[id]
+	s := r.inFlight[id]
 	if s != nil {
 		r.stats.Joined++
-		r.wanted(s)
-	} else if s = r.launch(o, t, n, last, upto); s == nil {
+		r.markRequested(s)
+	} else if s = r.startFlight(o, t, n, last, upto); s == nil {
 		r.mu.Unlock()
 		return nil, fmt.Errorf("read segment %s: %w", o.ID, storage.ErrClosed)
 	}
@@ -64,9 +64,9 @@ func (r *Reader) get(ctx context.Context, o *Object, t *segment.Tally, n, last, 
 	}
 	r.mu.Lock()
 	s.f.waiters--
-	landed := s.landed
+	landed := s.completed
 	if !landed && s.f.waiters == 0 {
-		r.abandon(s.f)
+		r.cancelFlight(s.f)
 	}
 	r.mu.Unlock()
 	if !landed {
@@ -75,50 +75,50 @@ func (r *Reader) get(ctx context.Context, o *Object, t *segment.Tally, n, last, 
 	return s.b, s.err
 }
 
-// wanted stops counting s as read-ahead. Called with mu held.
-func (r *Reader) wanted(s *slot) {
+// markRequested stops counting s as read-ahead. Called with mu held.
+func (r *Reader) markRequested(s *slot) {
 	if s.ahead {
 		s.ahead = false
 		r.ahead -= s.n
 	}
 }
 
-// abandon cancels a GET that has no waiters, and prevents others from joining it. Called with mu held.
-func (r *Reader) abandon(f *flight) {
+// cancelFlight cancels a GET that has no waiters, and prevents others from joining it. Called with mu held.
+func (r *Reader) cancelFlight(f *flight) {
 	for _, s := range f.slots {
-		r.unlist(s)
+		r.removeInFlight(s)
 	}
 	r.stats.Cancelled++
 	f.cancel(context.Canceled)
 }
 
-func (r *Reader) unlist(s *slot) {
-	if r.flying[s.id] == s {
-		delete(r.flying, s.id)
+func (r *Reader) removeInFlight(s *slot) {
+	if r.inFlight[s.id] == s {
+		delete(r.inFlight, s.id)
 	}
-	r.wanted(s)
+	r.markRequested(s)
 }
 
-// launch starts a GET for chunk n; see getChunk. If last < n it is pure read-ahead and starts only if the budget allows. It returns n's slot, or nil if nothing started. Called with mu held.
-func (r *Reader) launch(o *Object, t *segment.Tally, n, last, upto int64) *slot {
+// startFlight starts a GET for chunk n; see getChunk. If last < n it is pure read-ahead and starts only if the budget allows. It returns n's slot, or nil if nothing started. Called with mu held.
+func (r *Reader) startFlight(o *Object, t *segment.Tally, n, last, upto int64) *slot {
 	if r.closed {
 		return nil
 	}
 	f := &flight{o: *o, t: t}
 	for c := n; c == n || c < min(upto, n+r.cfg.GetBytes/r.cfg.ChunkBytes); c++ {
 		id := chunkID{r, o.Key, c}
-		if c > n && (r.cache.has(id) || r.flying[id] != nil) {
+		if c > n && (r.cache.has(id) || r.inFlight[id] != nil) {
 			break
 		}
 		s := &slot{id: id, f: f, pos: o.Data, n: o.Bytes - o.Data, ahead: c > last, done: make(chan struct{})}
 		switch {
-		case c == scanOf:
+		case c == scanChunk:
 			s.pos, s.n = 0, o.Data
 			f.waiters++ // a scan outlives its callers, so that a retry finds the result
-		case c != footerOf:
-			s.pos, s.n = r.bounds(t, c)
+		case c != footerChunk:
+			s.pos, s.n = r.chunkBounds(t, c)
 		}
-		if s.ahead && !r.aheadRoom(s.n) {
+		if s.ahead && !r.canPrefetch(s.n) {
 			break
 		}
 		if s.ahead {
@@ -126,9 +126,9 @@ func (r *Reader) launch(o *Object, t *segment.Tally, n, last, upto int64) *slot 
 		}
 		f.slots = append(f.slots, s)
 		switch f.weight += s.n; c {
-		case footerOf:
+		case footerChunk:
 			f.weight += s.n // parsed
-		case scanOf:
+		case scanChunk:
 			f.weight = scanBuffer + o.Bytes - o.Data
 		}
 	}
@@ -138,37 +138,37 @@ func (r *Reader) launch(o *Object, t *segment.Tally, n, last, upto int64) *slot 
 	held := f.slots[0].ahead
 	if held && !r.budget.TryAcquire(f.weight) {
 		for _, s := range f.slots {
-			r.wanted(s)
+			r.markRequested(s)
 		}
 		return nil
 	}
 	for _, s := range f.slots {
-		r.flying[s.id] = s
+		r.inFlight[s.id] = s
 	}
 	f.ctx, f.cancel = context.WithCancelCause(r.ctx)
 	r.stats.Gets++
 	r.stats.Flights++
-	r.work.Go(func() { r.fly(f, held) })
+	r.work.Go(func() { r.runFlight(f, held) })
 	return f.slots[0]
 }
 
-// aheadRoom reports whether n more bytes may be read ahead. Under mu.
-func (r *Reader) aheadRoom(n int64) bool {
+// canPrefetch reports whether n more bytes may be read ahead. Under mu.
+func (r *Reader) canPrefetch(n int64) bool {
 	if r.ahead+r.cache.unreadBytes+n > r.cfg.AheadBytes {
-		r.cache.expire(time.Now().Add(-unreadAfter))
+		r.cache.expireUnread(time.Now().Add(-unreadAfter))
 	}
 	return r.ahead+r.cache.unreadBytes+n <= r.cfg.AheadBytes
 }
 
-// bounds returns a chunk's byte range, clipped to the segment's batches.
-func (r *Reader) bounds(t *segment.Tally, n int64) (pos, size int64) {
+// chunkBounds returns a chunk's byte range, clipped to the segment's batches.
+func (r *Reader) chunkBounds(t *segment.Tally, n int64) (pos, size int64) {
 	pos = max(n*r.cfg.ChunkBytes, t.HeaderBytes)
 	return pos, min((n+1)*r.cfg.ChunkBytes, t.Pos) - pos
 }
 
-// fly performs a GET and fails any slots that it did not complete.
-func (r *Reader) fly(f *flight, held bool) {
-	err := r.fetch(f, held)
+// runFlight performs a GET and fails any slots that it did not complete.
+func (r *Reader) runFlight(f *flight, held bool) {
+	err := r.fetchSlots(f, held)
 	f.cancel(nil)
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -177,33 +177,33 @@ func (r *Reader) fly(f *flight, held bool) {
 		err = fmt.Errorf("read segment %s: %w", f.o.ID, storage.ErrClosed)
 	}
 	for _, s := range f.slots {
-		if !s.landed {
-			r.land(s, nil, err)
+		if !s.completed {
+			r.completeSlot(s, nil, err)
 		}
 	}
 }
 
-// land caches a slot's result and wakes its waiters. Called with mu held.
-func (r *Reader) land(s *slot, b *block, err error) {
+// completeSlot caches a slot's result and wakes its waiters. Called with mu held.
+func (r *Reader) completeSlot(s *slot, b *block, err error) {
 	ahead := s.ahead
-	r.unlist(s)
+	r.removeInFlight(s)
 	if err == nil {
 		r.cache.add(s.id, b, ahead, time.Now())
 	}
-	s.b, s.err, s.landed = b, err, true
+	s.b, s.err, s.completed = b, err, true
 	close(s.done)
 }
 
-// fetch reserves the budget, issues the GET and completes slots as they arrive. Its error applies to the remaining slots.
-func (r *Reader) fetch(f *flight, held bool) error {
+// fetchSlots reserves the budget, issues the GET and completes slots as they arrive. Its error applies to the remaining slots.
+func (r *Reader) fetchSlots(f *flight, held bool) error {
 	first := f.slots[0]
-	patience := time.AfterFunc(r.cfg.Patience, func() { f.cancel(errStalled) })
+	patience := time.AfterFunc(r.cfg.StallTimeout, func() { f.cancel(errStalled) })
 	defer patience.Stop()
 	if !held {
 		if err := r.budget.Acquire(f.ctx, f.weight); err != nil {
 			return fmt.Errorf("read segment %s: too many bytes in flight: %w: %w", f.o.ID, storage.ErrUnavailable, context.Cause(f.ctx))
 		}
-		patience.Reset(r.cfg.Patience)
+		patience.Reset(r.cfg.StallTimeout)
 	}
 	defer r.budget.Release(f.weight)
 	total := int64(0)
@@ -212,18 +212,18 @@ func (r *Reader) fetch(f *flight, held bool) error {
 	}
 	body, info, err := r.deps.Bucket.Get(f.ctx, f.o.Key, objectstore.Range{Offset: first.pos, Length: total})
 	if err != nil {
-		return failure(&f.o, first.pos, err)
+		return mapStoreError(&f.o, first.pos, err)
 	}
 	defer func() { _ = body.Close() }() // a close error cannot affect data already read
-	return r.receive(f, body, info, patience)
+	return r.readSlots(f, body, info, patience)
 }
 
-func (r *Reader) receive(f *flight, body io.Reader, info objectstore.Info, patience *time.Timer) error {
+func (r *Reader) readSlots(f *flight, body io.Reader, info objectstore.Info, patience *time.Timer) error {
 	if info.Size > f.o.Bytes || info.Size < f.o.Data { // without its footer, or part of it, it still has all records
 		return damagef(f.o.Key, min(info.Size, f.o.Bytes), "the object has %d bytes, but the metadata has %d", info.Size, f.o.Bytes)
 	}
-	if f.slots[0].id.n == scanOf {
-		return r.scan(f, body, func() { patience.Reset(r.cfg.Patience) })
+	if f.slots[0].id.n == scanChunk {
+		return r.rebuildFooter(f, body, func() { patience.Reset(r.cfg.StallTimeout) })
 	}
 	for _, s := range f.slots {
 		buf := make([]byte, s.n)
@@ -232,21 +232,21 @@ func (r *Reader) receive(f *flight, body io.Reader, info objectstore.Info, patie
 		r.stats.Fetched += int64(n)
 		r.mu.Unlock()
 		if err != nil {
-			return failure(&f.o, s.pos+int64(n), err)
+			return mapStoreError(&f.o, s.pos+int64(n), err)
 		}
-		patience.Reset(r.cfg.Patience)
-		b, err := accept(f, s, buf)
+		patience.Reset(r.cfg.StallTimeout)
+		b, err := validateChunk(f, s, buf)
 		r.mu.Lock()
-		r.land(s, b, err) // a bad chunk does not affect later ones
+		r.completeSlot(s, b, err) // a bad chunk does not affect later ones
 		r.mu.Unlock()
 	}
 	return nil
 }
 
-// accept checks fetched bytes against the index or metadata and returns them as a block.
-func accept(f *flight, s *slot, buf []byte) (*block, error) {
-	if s.id.n == footerOf {
-		t, err := footer(&f.o, buf)
+// validateChunk checks fetched bytes against the index or metadata and returns them as a block.
+func validateChunk(f *flight, s *slot, buf []byte) (*block, error) {
+	if s.id.n == footerChunk {
+		t, err := parseFooter(&f.o, buf)
 		return &block{tally: t}, err
 	}
 	for i := entryAt(f.t, s.pos); i < len(f.t.Index); i++ {
@@ -257,7 +257,7 @@ func accept(f *flight, s *slot, buf []byte) (*block, error) {
 		}
 		h, err := batch.ParseHeader(buf[at:])
 		if err != nil {
-			return nil, damaged(f.o.Key, e.Pos, err)
+			return nil, damageError(f.o.Key, e.Pos, err)
 		}
 		if h.Base != e.Offset || h.AppendTime != e.Time {
 			return nil, damagef(f.o.Key, e.Pos, "batch at offset %d does not match the offset (%d) or append time in the index", h.Base, e.Offset)
@@ -266,13 +266,13 @@ func accept(f *flight, s *slot, buf []byte) (*block, error) {
 	return &block{data: buf}, nil
 }
 
-// footer decodes a footer and checks it against the metadata.
-func footer(o *Object, buf []byte) (*segment.Tally, error) {
+// parseFooter decodes a footer and checks it against the metadata.
+func parseFooter(o *Object, buf []byte) (*segment.Tally, error) {
 	t, err := segment.ParseFooter(buf, 1) // the length of the header is where the first batch begins, read below
 	if err != nil {
-		return nil, damaged(o.Key, o.Data, err)
+		return nil, damageError(o.Key, o.Data, err)
 	}
-	if err := foreign(o, &t); err != nil {
+	if err := checkFooter(o, &t); err != nil {
 		return nil, err
 	}
 	n := len(t.Index)
@@ -283,8 +283,8 @@ func footer(o *Object, buf []byte) (*segment.Tally, error) {
 	return &t, nil
 }
 
-// foreign returns a *Damage if the footer does not match the metadata.
-func foreign(o *Object, t *segment.Tally) error {
+// checkFooter returns a *Damage if the footer does not match the metadata.
+func checkFooter(o *Object, t *segment.Tally) error {
 	if t.Base != o.Base || t.End != o.End || t.Pos != o.Data || t.Digest != o.Digest {
 		return damagef(o.Key, o.Data, "the footer has offsets %d to %d in %d bytes with digest %016x, but the metadata has %d to %d in %d with %016x",
 			t.Base, t.End, t.Pos, uint64(t.Digest), o.Base, o.End, o.Data, uint64(o.Digest))

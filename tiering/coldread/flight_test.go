@@ -18,7 +18,7 @@ import (
 )
 
 // Canceled readers do not affect others. The GET ends when the last one leaves.
-func TestOneGetForAThousand(t *testing.T) {
+func TestConcurrentReadsShareOneGet(t *testing.T) {
 	m := build(t, spec{sizes: []int{3000, 3000}})
 	for _, stay := range []int{1000, 1, 0} {
 		synctest.Test(t, func(t *testing.T) {
@@ -65,7 +65,7 @@ func TestOneGetForAThousand(t *testing.T) {
 }
 
 // The next segment is ready when the reader arrives, and no prefetched data is wasted.
-func TestAheadCrossesTheSeam(t *testing.T) {
+func TestPrefetchCrossesSegments(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 9))
 	one := build(t, spec{seq: 1, sizes: sizes(rng, 100, 8000)})
 	for _, table := range []int{0, 200_000} { // a header of several chunks is never fetched
@@ -102,14 +102,14 @@ func TestAheadCrossesTheSeam(t *testing.T) {
 	}
 }
 
-func TestAheadIsAHint(t *testing.T) {
+func TestPrefetchIgnoresErrors(t *testing.T) {
 	m := build(t, spec{sizes: []int{1000}})
 	synctest.Test(t, func(t *testing.T) {
 		s := memstore.New(memstore.Config{})
 		r, stop := start(t, Config{}, s)
 		defer stop()
-		r.Ahead(Object{}, fast)
-		r.Ahead(m.Object, fast)
+		r.Prefetch(Object{}, fast)
+		r.Prefetch(m.Object, fast)
 		synctest.Wait()
 		if s.Calls(memstore.Get) != 1 {
 			t.Errorf("%d GETs", s.Calls(memstore.Get))
@@ -121,7 +121,7 @@ func TestAheadIsAHint(t *testing.T) {
 }
 
 // Unused prefetched data is evicted only after unreadAfter.
-func TestAheadBudget(t *testing.T) {
+func TestPrefetchIsBounded(t *testing.T) {
 	rng := rand.New(rand.NewPCG(2, 2))
 	var segs []*made
 	for i := range 12 {
@@ -134,7 +134,7 @@ func TestAheadBudget(t *testing.T) {
 		r, stop := start(t, cfg, s)
 		defer stop()
 		for _, m := range segs {
-			r.Ahead(m.Object, fast)
+			r.Prefetch(m.Object, fast)
 			synctest.Wait()
 			sound(t, r)
 		}
@@ -143,13 +143,13 @@ func TestAheadBudget(t *testing.T) {
 			t.Errorf("%+v", st)
 		}
 		last := segs[len(segs)-1]
-		r.Ahead(last.Object, fast)
+		r.Prefetch(last.Object, fast)
 		synctest.Wait()
 		if now := r.Stats(); now.Gets != st.Gets {
 			t.Errorf("%d GETs without room", now.Gets-st.Gets)
 		}
 		<-time.After(unreadAfter + time.Second) // in the bubble
-		r.Ahead(last.Object, fast)
+		r.Prefetch(last.Object, fast)
 		synctest.Wait()
 		sound(t, r)
 		if now := r.Stats(); now.Gets == st.Gets || now.Unread == 0 {
@@ -205,7 +205,7 @@ func TestInFlightIsBounded(t *testing.T) {
 	})
 }
 
-func TestHungStoreEndsTheQueue(t *testing.T) {
+func TestQueuedReadsTimeOutOnHungStore(t *testing.T) {
 	var segs []*made
 	for i := range 40 {
 		segs = append(segs, build(t, spec{seq: uint32(i), sizes: []int{1000}}))
@@ -214,7 +214,7 @@ func TestHungStoreEndsTheQueue(t *testing.T) {
 		s := memstore.New(memstore.Config{})
 		put(t, s, segs...)
 		s.Inject(memstore.Fault{Kind: memstore.HangBefore, Op: memstore.Get})
-		r, stop := start(t, Config{ChunkBytes: 256, GetBytes: 256, InFlightBytes: 256, Patience: 10 * time.Second}, s)
+		r, stop := start(t, Config{ChunkBytes: 256, GetBytes: 256, InFlightBytes: 256, StallTimeout: 10 * time.Second}, s)
 		defer stop()
 		var all sync.WaitGroup
 		for _, m := range segs {
@@ -251,7 +251,7 @@ func TestRunEndsEverything(t *testing.T) {
 		if st := r.Stats(); len(w.cancelled) != 1 || st.Flights != 0 {
 			t.Errorf("%+v", st)
 		}
-		r.Ahead(m.Object, fast)
+		r.Prefetch(m.Object, fast)
 		if _, err := r.OffsetAt(t.Context(), m.Object, 0); !errors.Is(err, storage.ErrClosed) {
 			t.Errorf("%v", err)
 		}

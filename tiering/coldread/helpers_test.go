@@ -177,7 +177,7 @@ func (m *made) all(t testing.TB, r *Reader, page int, next *made) {
 	t.Helper()
 	for from := m.Base; m.End.Holds(from); {
 		if pace, near := r.NearEnd(m.Object, from); near && next != nil {
-			r.Ahead(next.Object, pace)
+			r.Prefetch(next.Object, pace)
 		}
 		got, err := r.Read(t.Context(), m.Object, from, m.End, page, nil)
 		if err != nil {

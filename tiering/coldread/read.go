@@ -30,8 +30,8 @@ func (r *Reader) Read(ctx context.Context, o Object, from storage.Offset, limit 
 		alloc = func(n int) []byte { return make([]byte, n) }
 	}
 	var out []reader.Batch
-	err := r.try(ctx, &o, func(v *view) (err error) {
-		out, err = v.read(ctx, from, limit, max(1, int64(maxBytes)), alloc)
+	err := r.withRetryOnDamage(ctx, &o, func(v *view) (err error) {
+		out, err = v.readPage(ctx, from, limit, max(1, int64(maxBytes)), alloc)
 		return err
 	})
 	return out, err
@@ -44,18 +44,18 @@ func (r *Reader) OffsetAt(ctx context.Context, o Object, at storage.Time) (stora
 		return 0, fmt.Errorf("cold read: %w", err)
 	}
 	var found storage.Offset
-	err := r.try(ctx, &o, func(v *view) (err error) {
+	err := r.withRetryOnDamage(ctx, &o, func(v *view) (err error) {
 		found, err = v.offsetAt(ctx, at)
 		return err
 	})
 	return found, err
 }
 
-// try runs f on the object. On damage it evicts the blocks used and retries once, because they may have been corrupted in transit or in memory.
-func (r *Reader) try(ctx context.Context, o *Object, f func(v *view) error) error {
+// withRetryOnDamage runs f on the object. On damage it evicts the blocks used and retries once, because they may have been corrupted in transit or in memory.
+func (r *Reader) withRetryOnDamage(ctx context.Context, o *Object, f func(v *view) error) error {
 	for again := false; ; again = true {
-		v := &view{r: r, o: o, again: again, at: -1}
-		err := v.open(ctx)
+		v := &view{r: r, o: o, isRetry: again, at: -1}
+		err := v.loadFooter(ctx)
 		if err == nil {
 			err = f(v)
 		}
@@ -79,14 +79,14 @@ func (r *Reader) try(ctx context.Context, o *Object, f func(v *view) error) erro
 
 // view is one object in one attempt to read it. It holds one chunk at a time.
 type view struct {
-	r     *Reader
-	o     *Object
-	t     *segment.Tally
-	again bool // ignores hints
-	seq   bool
-	run   run  // set if sequential
-	made  bool // the footer was corrupt
-	used  []used
+	r          *Reader
+	o          *Object
+	t          *segment.Tally
+	isRetry    bool // ignores hints
+	sequential bool
+	prefetch   prefetchState // set if sequential
+	rebuilt    bool          // the footer was corrupt
+	used       []used
 
 	at    int64 // number of the chunk that is held; -1: none
 	start int64 // its position
@@ -98,39 +98,39 @@ type used struct {
 	b  *block
 }
 
-// open fetches the footer, and on a retry rebuilds it if it is corrupt.
-func (v *view) open(ctx context.Context) error {
-	b, err := v.r.get(ctx, v.o, nil, footerOf, footerOf, 0)
+// loadFooter fetches the footer, and on a retry rebuilds it if it is corrupt.
+func (v *view) loadFooter(ctx context.Context) error {
+	b, err := v.r.getChunk(ctx, v.o, nil, footerChunk, footerChunk, 0)
 	var d *Damage
-	if v.again && errors.As(err, &d) {
-		b, err = v.r.get(ctx, v.o, nil, scanOf, scanOf, scanOf)
+	if v.isRetry && errors.As(err, &d) {
+		b, err = v.r.getChunk(ctx, v.o, nil, scanChunk, scanChunk, scanChunk)
 	}
 	if err != nil {
 		return err
 	}
-	if !b.made { // keep a rebuilt footer: it is verified and expensive
-		v.used = append(v.used, used{chunkID{v.r, v.o.Key, footerOf}, b})
+	if !b.rebuilt { // keep a rebuilt footer: it is verified and expensive
+		v.used = append(v.used, used{chunkID{v.r, v.o.Key, footerChunk}, b})
 	}
-	v.t, v.made = b.tally, b.made
-	return foreign(v.o, v.t)
+	v.t, v.rebuilt = b.tally, b.rebuilt
+	return checkFooter(v.o, v.t)
 }
 
-// copy fills p from pos, fetching chunks as needed.
-func (v *view) copy(ctx context.Context, p []byte, pos int64) error {
+// readAt fills p from pos, fetching chunks as needed.
+func (v *view) readAt(ctx context.Context, p []byte, pos int64) error {
 	c := v.r.cfg.ChunkBytes
 	for last := (pos + int64(len(p)) - 1) / c; len(p) > 0; {
 		if n := pos / c; n != v.at {
 			upto := last + 1
-			if v.seq {
-				upto = max(upto, v.r.group(n, v.run.ahead))
+			if v.sequential {
+				upto = max(upto, v.r.getBoundary(n, v.prefetch.ahead))
 			}
-			b, err := v.r.get(ctx, v.o, v.t, n, last, min(upto, v.r.chunks(v.t)))
+			b, err := v.r.getChunk(ctx, v.o, v.t, n, last, min(upto, v.r.chunkCount(v.t)))
 			if err != nil {
 				return err
 			}
 			v.used = append(v.used, used{chunkID{v.r, v.o.Key, n}, b})
 			v.at, v.data = n, b.data
-			v.start, _ = v.r.bounds(v.t, n)
+			v.start, _ = v.r.chunkBounds(v.t, n)
 		}
 		n := copy(p, v.data[pos-v.start:])
 		p, pos = p[n:], pos+int64(n)
@@ -143,15 +143,15 @@ func entryAt(t *segment.Tally, pos int64) int {
 	return sort.Search(len(t.Index), func(i int) bool { return t.Index[i].Pos >= pos })
 }
 
-// place is the byte position and offset at which a batch must start.
-type place struct {
+// batchPosition is the byte position and offset at which a batch must start.
+type batchPosition struct {
 	pos    int64
 	offset storage.Offset
 }
 
-// fits checks that a batch continues the previous one, is within the segment, and matches the index.
-func (v *view) fits(h *batch.Header, at place) error {
-	next := place{at.pos + int64(h.Size()), h.End().Next()}
+// checkPosition checks that a batch continues the previous one, is within the segment, and matches the index.
+func (v *view) checkPosition(h *batch.Header, at batchPosition) error {
+	next := batchPosition{at.pos + int64(h.Size()), h.End().Next()}
 	if h.Base != at.offset {
 		return damagef(v.o.Key, at.pos, "the batch there begins at offset %d and not at %d", h.Base, at.offset)
 	}
@@ -171,28 +171,28 @@ func (v *view) fits(h *batch.Header, at place) error {
 	return nil
 }
 
-// header reads and checks the batch header at the given position.
-func (v *view) header(ctx context.Context, at place) (batch.Header, error) {
+// readHeader reads and checks the batch header at the given position.
+func (v *view) readHeader(ctx context.Context, at batchPosition) (batch.Header, error) {
 	var b [batch.HeaderSize]byte
 	if at.pos+batch.HeaderSize > v.t.Pos {
 		return batch.Header{}, damagef(v.o.Key, at.pos, "%d trailing bytes are too short for a batch", v.t.Pos-at.pos)
 	}
-	if err := v.copy(ctx, b[:], at.pos); err != nil {
+	if err := v.readAt(ctx, b[:], at.pos); err != nil {
 		return batch.Header{}, err
 	}
 	h, err := batch.ParseHeader(b[:])
 	if err != nil {
-		return batch.Header{}, damaged(v.o.Key, at.pos, err)
+		return batch.Header{}, damageError(v.o.Key, at.pos, err)
 	}
-	return h, v.fits(&h, at)
+	return h, v.checkPosition(&h, at)
 }
 
-func (v *view) read(ctx context.Context, from storage.Offset, limit storage.End, maxBytes int64, alloc func(n int) []byte) ([]reader.Batch, error) {
+func (v *view) readPage(ctx context.Context, from storage.Offset, limit storage.End, maxBytes int64, alloc func(n int) []byte) ([]reader.Batch, error) {
 	at := v.seek(from)
-	h, err := v.header(ctx, at)
+	h, err := v.readHeader(ctx, at)
 	for err == nil && h.End() <= storage.EndBefore(from) {
-		at = place{at.pos + int64(h.Size()), h.End().Next()}
-		h, err = v.header(ctx, at)
+		at = batchPosition{at.pos + int64(h.Size()), h.End().Next()}
+		h, err = v.readHeader(ctx, at)
 	}
 	if err != nil {
 		return nil, err
@@ -200,43 +200,43 @@ func (v *view) read(ctx context.Context, from storage.Offset, limit storage.End,
 	if h.End() > limit {
 		return nil, fmt.Errorf("read segment %s: the limit %d lies inside the batch of %d to %d: %w", v.o.ID, limit, h.Base, h.End(), storage.ErrInvalid)
 	}
-	page := alloc(int(v.page(at.pos, int64(h.Size()), maxBytes, limit)))
+	page := alloc(int(v.pageSize(at.pos, int64(h.Size()), maxBytes, limit)))
 	if page == nil {
 		return nil, fmt.Errorf("read segment %s: no memory for a page: %w", v.o.ID, storage.ErrOverloaded)
 	}
-	if whole := v.held(at.pos, int64(len(page))); whole != nil {
+	if whole := v.sliceOfChunk(at.pos, int64(len(page))); whole != nil {
 		page = whole
-	} else if err := v.copy(ctx, page, at.pos); err != nil {
+	} else if err := v.readAt(ctx, page, at.pos); err != nil {
 		return nil, err
 	}
-	out, next, err := v.split(page, at, limit)
+	out, next, err := v.splitPage(page, at, limit)
 	if err != nil {
 		return nil, err
 	}
 	v.r.mu.Lock()
 	v.r.stats.Delivered += next.pos - at.pos
-	v.r.did(v.o.Key, from, at, next, v.run)
+	v.r.recordRead(v.o.Key, from, at, next, v.prefetch)
 	v.r.mu.Unlock()
 	return out, nil
 }
 
 // seek returns where to start reading for an offset, and starts read-ahead for a sequential reader.
-func (v *view) seek(from storage.Offset) place {
+func (v *view) seek(from storage.Offset) batchPosition {
 	e := v.t.Seek(from)
-	at := place{e.Pos, e.Offset}
+	at := batchPosition{e.Pos, e.Offset}
 	v.r.mu.Lock()
 	defer v.r.mu.Unlock()
-	if on, last, ok := v.r.goesOn(v.o.Key, from, at); ok && !v.again {
-		v.seq, at = v.r.window > 0, on
+	if on, last, ok := v.r.detectSequential(v.o.Key, from, at); ok && !v.isRetry {
+		v.sequential, at = v.r.window > 0, on
 		n := at.pos / v.r.cfg.ChunkBytes
-		v.run = last.at(n, Pace(v.r.window), time.Now())
-		v.r.goingOn(v.o, v.t, n, v.run.ahead)
+		v.prefetch = last.advance(n, Pace(v.r.window), time.Now())
+		v.r.prefetchSequential(v.o, v.t, n, v.prefetch.ahead)
 	}
 	return at
 }
 
-// page returns how many bytes to read at pos: the rest of the chunk, capped by maxBytes and limit, but at least the first batch's size.
-func (v *view) page(pos, size, maxBytes int64, limit storage.End) int64 {
+// pageSize returns how many bytes to read at pos: the rest of the chunk, capped by maxBytes and limit, but at least the first batch's size.
+func (v *view) pageSize(pos, size, maxBytes int64, limit storage.End) int64 {
 	end := (pos/v.r.cfg.ChunkBytes + 1) * v.r.cfg.ChunkBytes
 	if i := sort.Search(len(v.t.Index), func(i int) bool { return v.t.Index[i].Offset >= limit.Next() }); i < len(v.t.Index) {
 		end = min(end, v.t.Index[i].Pos)
@@ -244,16 +244,16 @@ func (v *view) page(pos, size, maxBytes int64, limit storage.End) int64 {
 	return max(size, min(end, v.t.Pos, pos+maxBytes)-pos)
 }
 
-// held returns n bytes at pos from the current chunk without copying, or nil if they are not all in it.
-func (v *view) held(pos, n int64) []byte {
+// sliceOfChunk returns n bytes at pos from the current chunk without copying, or nil if they are not all in it.
+func (v *view) sliceOfChunk(pos, n int64) []byte {
 	if v.at != pos/v.r.cfg.ChunkBytes || pos-v.start+n > int64(len(v.data)) {
 		return nil
 	}
 	return v.data[pos-v.start:][:n:n]
 }
 
-// split parses and verifies a page's complete batches below limit. Damage after the first batch ends the page, and the next read reports it.
-func (v *view) split(page []byte, at place, limit storage.End) (out []reader.Batch, _ place, _ error) {
+// splitPage parses and verifies a page's complete batches below limit. Damage after the first batch ends the page, and the next read reports it.
+func (v *view) splitPage(page []byte, at batchPosition, limit storage.End) (out []reader.Batch, _ batchPosition, _ error) {
 	for len(page) >= batch.HeaderSize {
 		h, err := batch.ParseHeader(page)
 		if err == nil && h.Size() > len(page) {
@@ -263,9 +263,9 @@ func (v *view) split(page []byte, at place, limit storage.End) (out []reader.Bat
 			_, err = batch.Verify(page[:h.Size()])
 		}
 		if err != nil {
-			err = damaged(v.o.Key, at.pos, err)
+			err = damageError(v.o.Key, at.pos, err)
 		} else {
-			err = v.fits(&h, at)
+			err = v.checkPosition(&h, at)
 		}
 		if err != nil && len(out) == 0 {
 			return nil, at, err
@@ -274,7 +274,7 @@ func (v *view) split(page []byte, at place, limit storage.End) (out []reader.Bat
 			break
 		}
 		out = append(out, reader.Batch{Header: h, Data: page[:h.Size():h.Size()]})
-		page, at = page[h.Size():], place{at.pos + int64(h.Size()), h.End().Next()}
+		page, at = page[h.Size():], batchPosition{at.pos + int64(h.Size()), h.End().Next()}
 	}
 	return out, at, nil
 }
@@ -287,18 +287,18 @@ func (v *view) offsetAt(ctx context.Context, when storage.Time) (storage.Offset,
 		return v.t.End.Next(), nil
 	}
 	e := v.t.SeekTime(when)
-	at := place{e.Pos, e.Offset}
+	at := batchPosition{e.Pos, e.Offset}
 	for {
 		if i := entryAt(v.t, at.pos); i < len(v.t.Index) && v.t.Index[i].Pos == at.pos && v.t.Index[i].Time >= when {
 			return v.t.Index[i].Offset, nil // its chunk need not be fetched
 		}
-		h, err := v.header(ctx, at)
+		h, err := v.readHeader(ctx, at)
 		if err != nil {
 			return 0, err
 		}
 		if h.AppendTime >= when {
 			return h.Base, nil
 		}
-		at = place{at.pos + int64(h.Size()), h.End().Next()}
+		at = batchPosition{at.pos + int64(h.Size()), h.End().Next()}
 	}
 }

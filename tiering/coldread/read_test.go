@@ -19,7 +19,7 @@ import (
 )
 
 // Segments, chunk sizes, cache sizes and read order are random. OffsetAt is compared with a linear scan.
-func TestReadsAreTheSegment(t *testing.T) {
+func TestReadsMatchSegmentFile(t *testing.T) {
 	inv.Covers(t, "INV-T10", "INV-T11")
 	rapid.Check(t, func(rt *rapid.T) {
 		rng := rand.New(rand.NewPCG(rapid.Uint64().Draw(rt, "seed"), 1))
@@ -53,7 +53,7 @@ func TestReadsAreTheSegment(t *testing.T) {
 			}
 			switch rng.IntN(6) {
 			case 0:
-				r.Ahead(m.Object, fast)
+				r.Prefetch(m.Object, fast)
 			case 1:
 				at := storage.Time(rng.IntN(10*len(m.batches)/3+20)) + 95
 				if got, err := r.OffsetAt(t.Context(), m.Object, at); err != nil || got != m.offsetAt(at) {
@@ -87,7 +87,7 @@ func (m *made) offsetAt(at storage.Time) storage.Offset {
 	return m.End.Next()
 }
 
-func TestEdges(t *testing.T) {
+func TestReadBoundaryCases(t *testing.T) {
 	m := build(t, spec{base: 100, sizes: []int{1 << 20, 3 << 19, 1 << 20, 8}, control: 3}) // of 2, 1 (control), 2 and 1 records
 	s := memstore.New(memstore.Config{})
 	put(t, s, m)
@@ -151,7 +151,7 @@ func TestLargestBatch(t *testing.T) {
 	}
 }
 
-func TestOneRecord(t *testing.T) {
+func TestPointReadFetchesOneChunk(t *testing.T) {
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(1, 2)), 200, 60_000)})
 	s := memstore.New(memstore.Config{})
 	put(t, s, m)
@@ -216,7 +216,7 @@ func TestSequentialCost(t *testing.T) {
 	}
 }
 
-func TestTakesSomeRecords(t *testing.T) {
+func TestPartialPageReadsStaySequential(t *testing.T) {
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(4, 3)), 1024, 16_384), base: 3})
 	s := memstore.New(memstore.Config{})
 	put(t, s, m)
@@ -317,8 +317,8 @@ func TestCacheIsBounded(t *testing.T) {
 	}
 }
 
-func TestConfig(t *testing.T) {
-	err := Config{ChunkBytes: 100, GetBytes: 150, InFlightBytes: 10, Patience: -1}.Validate()
+func TestValidateReportsAllErrors(t *testing.T) {
+	err := Config{ChunkBytes: 100, GetBytes: 150, InFlightBytes: 10, StallTimeout: -1}.Validate()
 	joined, ok := err.(interface{ Unwrap() []error })
 	if !ok || len(joined.Unwrap()) != 4 || !errors.Is(err, storage.ErrInvalid) {
 		t.Errorf("%v", err)

@@ -15,8 +15,8 @@ import (
 const (
 	// scanBuffer is the buffer size for scanning an object.
 	scanBuffer = 256 << 10
-	// scanAgain is how long an object in which a scan found damage is not scanned again.
-	scanAgain = time.Minute
+	// rescanInterval is how long an object in which a scan found damage is not scanned again.
+	rescanInterval = time.Minute
 )
 
 // Check fetches an object's footer from the store, which confirms its existence and size. A corrupt footer is rebuilt if possible; see Deps.Rebuilt. An intact footer stays cached only if it was cached before. Errors are those of Read.
@@ -24,7 +24,7 @@ func (r *Reader) Check(ctx context.Context, o Object) error {
 	if err := o.check(); err != nil {
 		return fmt.Errorf("cold read: %w", err)
 	}
-	id := chunkID{r, o.Key, footerOf}
+	id := chunkID{r, o.Key, footerChunk}
 	drop := func() (known bool) {
 		r.mu.Lock()
 		defer r.mu.Unlock()
@@ -35,73 +35,73 @@ func (r *Reader) Check(ctx context.Context, o Object) error {
 		return e != nil
 	}
 	known := drop()
-	return r.try(ctx, &o, func(v *view) error {
-		if !known && !v.made {
+	return r.withRetryOnDamage(ctx, &o, func(v *view) error {
+		if !known && !v.rebuilt {
 			drop()
 		}
 		return nil
 	})
 }
 
-// cached returns a cached block, or nil. For scanChunk it prefers a cached footer and expires old failures. Called with mu held.
-func (r *Reader) cached(id chunkID) *block {
-	if id.n != scanOf {
+// lookupCached returns a cached block, or nil. For scanChunk it prefers a cached footer and expires old failures. Called with mu held.
+func (r *Reader) lookupCached(id chunkID) *block {
+	if id.n != scanChunk {
 		return r.cache.get(id)
 	}
-	if b := r.cache.get(chunkID{r, id.key, footerOf}); b != nil {
+	if b := r.cache.get(chunkID{r, id.key, footerChunk}); b != nil {
 		return b
 	}
-	if e := r.cache.byID[id]; e != nil && time.Since(e.at) > scanAgain {
+	if e := r.cache.byID[id]; e != nil && time.Since(e.at) > rescanInterval {
 		r.cache.remove(e)
 	}
 	return r.cache.get(id)
 }
 
-// scanned publishes the result of a footer rebuild. Damage is cached too, because a scan reads the whole object. Called with mu held.
-func (r *Reader) scanned(s *slot, t *segment.Tally, err error) {
-	b := &block{tally: t, err: err, made: true}
+// completeScan publishes the result of a footer rebuild. Damage is cached too, because a scan reads the whole object. Called with mu held.
+func (r *Reader) completeScan(s *slot, t *segment.Tally, err error) {
+	b := &block{tally: t, err: err, rebuilt: true}
 	var d *Damage
 	switch {
 	case err == nil:
-		r.cache.add(chunkID{r, s.id.key, footerOf}, b, false, time.Now())
+		r.cache.add(chunkID{r, s.id.key, footerChunk}, b, false, time.Now())
 	case errors.As(err, &d):
 		r.cache.add(s.id, b, false, time.Now())
 	}
-	r.unlist(s)
-	s.b, s.err, s.landed = b, err, true
+	r.removeInFlight(s)
+	s.b, s.err, s.completed = b, err, true
 	close(s.done)
 }
 
-// scan recomputes the footer from all batch headers. The result must match the metadata, so it is as trustworthy as the original. Payloads are verified later, when read, so a corrupt one affects only its batch.
-func (r *Reader) scan(f *flight, body io.Reader, progress func()) error {
+// rebuildFooter recomputes the footer from all batch headers. The result must match the metadata, so it is as trustworthy as the original. Payloads are verified later, when read, so a corrupt one affects only its batch.
+func (r *Reader) rebuildFooter(f *flight, body io.Reader, progress func()) error {
 	o, s := &f.o, f.slots[0]
-	in := &counting{r: body, moved: func(n int) {
+	in := &countingReader{r: body, onRead: func(n int) {
 		progress()
 		r.mu.Lock()
 		r.stats.Fetched += int64(n)
 		r.mu.Unlock()
 	}}
-	t, err := tally(o, bufio.NewReaderSize(in, scanBuffer))
+	t, err := tallyBatches(o, bufio.NewReaderSize(in, scanBuffer))
 	if err == nil {
-		err = foreign(o, t)
+		err = checkFooter(o, t)
 	}
 	if err == nil && int64(len(t.Footer())) != o.Bytes-o.Data {
 		err = damagef(o.Key, o.Data, "footer has %d bytes, expected %d", o.Bytes-o.Data, len(t.Footer()))
 	}
 	if in.err != nil { // an incomplete download is not corruption
-		return failure(o, in.n, in.err)
+		return mapStoreError(o, in.n, in.err)
 	}
 	if err == nil && r.deps.Rebuilt != nil {
 		r.deps.Rebuilt(*o) // before any read uses it
 	}
 	r.mu.Lock()
-	r.scanned(s, t, err)
+	r.completeScan(s, t, err)
 	r.mu.Unlock()
 	return nil
 }
 
-// tally reads the batches of an object up to the recorded end of its data.
-func tally(o *Object, in *bufio.Reader) (*segment.Tally, error) {
+// tallyBatches reads the batches of an object up to the recorded end of its data.
+func tallyBatches(o *Object, in *bufio.Reader) (*segment.Tally, error) {
 	pos := int64(0)
 	for { // skip the segment header, which may also be corrupt
 		b, _ := in.Peek(scanBuffer)
@@ -129,7 +129,7 @@ func tally(o *Object, in *bufio.Reader) (*segment.Tally, error) {
 			err = t.Add(&h, b)
 		}
 		if err != nil {
-			return nil, damaged(o.Key, at, err)
+			return nil, damageError(o.Key, at, err)
 		}
 		if n, err := in.Discard(h.Size()); err != nil {
 			return nil, damagef(o.Key, at, "the footer is corrupt, and a batch of %d bytes is truncated to %d", h.Size(), n)
@@ -138,18 +138,18 @@ func tally(o *Object, in *bufio.Reader) (*segment.Tally, error) {
 	return &t, nil
 }
 
-// counting reports progress and remembers the read error.
-type counting struct {
-	r     io.Reader
-	moved func(n int)
-	n     int64
-	err   error // not io.EOF
+// countingReader reports progress and remembers the read error.
+type countingReader struct {
+	r      io.Reader
+	onRead func(n int)
+	n      int64
+	err    error // not io.EOF
 }
 
-func (c *counting) Read(p []byte) (int, error) {
+func (c *countingReader) Read(p []byte) (int, error) {
 	n, err := c.r.Read(p)
 	c.n += int64(n)
-	c.moved(n)
+	c.onRead(n)
 	if err != nil && !errors.Is(err, io.EOF) {
 		c.err = err
 	}

@@ -29,7 +29,7 @@ func rotted(t *testing.T, s *memstore.Store, m *made, file []byte) {
 }
 
 // Reads by offset and time succeed, and Deps.Rebuilt is called.
-func TestRottedFooter(t *testing.T) {
+func TestCorruptFooterIsRebuiltOnce(t *testing.T) {
 	inv.Covers(t, "INV-R3")
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(1, 8)), 90, 9000), table: 300_000, base: 77, control: 7})
 	s := memstore.New(memstore.Config{})
@@ -58,7 +58,7 @@ func TestRottedFooter(t *testing.T) {
 	sound(t, r)
 }
 
-func TestShortFooter(t *testing.T) {
+func TestTruncatedFooterIsRebuilt(t *testing.T) {
 	inv.Covers(t, "INV-R3")
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(1, 8)), 90, 9000), table: 300_000, base: 77, control: 7})
 	for _, left := range []int64{m.Bytes - 1, m.Data + 20, m.Data} {
@@ -76,7 +76,7 @@ func TestShortFooter(t *testing.T) {
 }
 
 // Each read scans the whole object but still succeeds.
-func TestRottedFooterWithoutCache(t *testing.T) {
+func TestCorruptFooterWithoutCache(t *testing.T) {
 	inv.Covers(t, "INV-T11")
 	m := build(t, spec{sizes: []int{9000, 9000, 9000}})
 	s := memstore.New(memstore.Config{})
@@ -86,7 +86,7 @@ func TestRottedFooterWithoutCache(t *testing.T) {
 }
 
 // The failure is cached to avoid repeated scans.
-func TestRottedFooterOfAnotherSegment(t *testing.T) {
+func TestRebuiltForeignFooterIsRejected(t *testing.T) {
 	inv.Covers(t, "INV-T10")
 	even := []int{5000, 5000, 5000, 5000}
 	m, twin := build(t, spec{sizes: even, first: 1000, fill: 1}), build(t, spec{sizes: even, first: 2000, fill: 2})
@@ -117,14 +117,14 @@ func TestRottedFooterOfAnotherSegment(t *testing.T) {
 			if more := r.Stats().Fetched - before; more >= m.Data {
 				t.Errorf("%s: %d bytes were fetched to find the same damage", what, more)
 			}
-			<-time.After(scanAgain + time.Second)
+			<-time.After(rescanInterval + time.Second)
 			put(t, s, m) // a person has put the right one back
 			m.all(t, r, 1, nil)
 		})
 	}
 }
 
-func TestRottedFooterAndBatch(t *testing.T) {
+func TestCorruptFooterAndBatchLoseOneBatch(t *testing.T) {
 	inv.Covers(t, "INV-T10")
 	m := build(t, spec{sizes: []int{9000, 9000, 9000}})
 	s := memstore.New(memstore.Config{})
@@ -187,7 +187,7 @@ func TestScanOutlivesItsReader(t *testing.T) {
 	m.all(t, fresh, 1, nil)
 }
 
-func TestCheckAsksTheStore(t *testing.T) {
+func TestCheckBypassesCache(t *testing.T) {
 	m := build(t, spec{sizes: []int{1000, 1000}})
 	s := memstore.New(memstore.Config{})
 	put(t, s, m)
@@ -196,7 +196,7 @@ func TestCheckAsksTheStore(t *testing.T) {
 		t.Errorf("%v, %+v", err, r.Stats())
 	}
 	m.all(t, r, 1, nil)
-	if err := r.Check(t.Context(), m.Object); err != nil || !r.cache.has(chunkID{r, m.Key, footerOf}) {
+	if err := r.Check(t.Context(), m.Object); err != nil || !r.cache.has(chunkID{r, m.Key, footerChunk}) {
 		t.Errorf("%v, or a footer that is in use was dropped", err)
 	}
 	if err := errors.Join(s.Delete(t.Context(), []string{m.Key})...); err != nil {

@@ -13,33 +13,33 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-const size = 64 << 10 // of the first object
+const objectSize = 64 << 10 // of the first object
 
-// content returns n deterministic, incompressible bytes.
-func content(n int) []byte {
+// testData returns n deterministic, incompressible bytes.
+func testData(n int) []byte {
 	b := make([]byte, n)
 	_, _ = rand.NewChaCha8([32]byte{'d', 'o', 'c'}).Read(b) // never fails
 	return b
 }
 
-// put stores an object and reads it back.
-func (p *patient) put(ctx context.Context) (string, error) {
-	c := objectstore.ContentOf(content(size))
-	if err := p.store(ctx, "object", c, objectstore.PutOptions{}); err != nil {
+// checkPut stores an object and reads it back.
+func (p *checker) checkPut(ctx context.Context) (string, error) {
+	c := objectstore.ContentOf(testData(objectSize))
+	if err := p.putTracked(ctx, "object", c, objectstore.PutOptions{}); err != nil {
 		return "", err
 	}
 	err := objectstore.ReadBack(ctx, p.b, p.key("object"), objectstore.WantContent(c))
 	switch {
 	case errors.Is(err, objectstore.ErrCorrupt):
-		return "", fault("an object was read back with different content: do not use this store (%s)", said(err))
+		return "", fault("an object was read back with different content: do not use this store (%s)", rootCause(err))
 	case errors.Is(err, objectstore.ErrNotFound):
 		return "", fault("an object was not found right after its upload: use a store with read-after-write consistency")
 	}
 	return "an object was stored and read back", err
 }
 
-// ranged reads a byte range of the test object.
-func (p *patient) ranged(ctx context.Context) (string, error) {
+// checkRangeGet reads a byte range of the test object.
+func (p *checker) checkRangeGet(ctx context.Context) (string, error) {
 	r := objectstore.Range{Offset: 1000, Length: 5000}
 	rc, _, err := p.b.Get(ctx, p.key("object"), r)
 	if err != nil {
@@ -49,42 +49,42 @@ func (p *patient) ranged(ctx context.Context) (string, error) {
 	if err = errors.Join(err, rc.Close()); err != nil {
 		return "", err
 	}
-	if !bytes.Equal(got, content(size)[r.Offset:r.Offset+r.Length]) {
+	if !bytes.Equal(got, testData(objectSize)[r.Offset:r.Offset+r.Length]) {
 		return "", fault("a range request returned wrong data: do not use this store or its proxy")
 	}
 	return "range requests work", nil
 }
 
-// list looks for the object in a list.
-func (p *patient) list(ctx context.Context) (string, error) {
+// checkList looks for the object in a list.
+func (p *checker) checkList(ctx context.Context) (string, error) {
 	page, err := p.b.List(ctx, p.prefix, "", 0)
 	if err != nil {
 		return "", err
 	}
-	if !slices.ContainsFunc(page.Objects, func(i objectstore.Info) bool { return i.Key == p.key("object") && i.Size == size }) {
+	if !slices.ContainsFunc(page.Objects, func(i objectstore.Info) bool { return i.Key == p.key("object") && i.Size == objectSize }) {
 		return "", warn("a listing omits a new object: wait a few minutes before restoring from this bucket, or the last uploads may be missed")
 	}
 	return "listings include new objects", nil
 }
 
-// conditional creates an object twice: the second time must be refused, and leave the first one.
-func (p *patient) conditional(ctx context.Context) (string, error) {
+// checkConditionalPut creates an object twice: the second time must be refused, and leave the first one.
+func (p *checker) checkConditionalPut(ctx context.Context) (string, error) {
 	create := objectstore.PutOptions{IfAbsent: true}
 	first, second := objectstore.ContentOf([]byte("the first")), objectstore.ContentOf([]byte("the second"))
-	switch err := p.store(ctx, "once", first, create); {
+	switch err := p.putTracked(ctx, "once", first, create); {
 	case errors.Is(err, objectstore.ErrExists):
-		return "", fault("the store rejects a conditional put of a new object: segments cannot be uploaded (%s)", said(err))
+		return "", fault("the store rejects a conditional put of a new object: segments cannot be uploaded (%s)", rootCause(err))
 	case err != nil:
 		return "", err
 	}
 	_, err := p.b.Put(ctx, p.key("once"), second, create)
-	return "an object that exists is not replaced", p.refused(ctx, "once", objectstore.WantContent(first), err,
+	return "an object that exists is not replaced", p.expectOverwriteRejected(ctx, "once", objectstore.WantContent(first), err,
 		"the store overwrites objects on conditional puts (it ignores If-None-Match: *): two brokers could overwrite each other's work; "+
 			"use a store, or a version of it, that honours them")
 }
 
-// refused checks that a second conditional create failed and left the object unchanged.
-func (p *patient) refused(ctx context.Context, name string, first objectstore.Want, err error, lie string) error {
+// expectOverwriteRejected checks that a second conditional create failed and left the object unchanged.
+func (p *checker) expectOverwriteRejected(ctx context.Context, name string, first objectstore.Want, err error, lie string) error {
 	switch {
 	case err == nil:
 		return fault("%s", lie)
@@ -97,12 +97,12 @@ func (p *patient) refused(ctx context.Context, name string, first objectstore.Wa
 	return err
 }
 
-// multipart uploads an object in two parts, checks that a second upload is rejected, and aborts it.
-func (p *patient) multipart(ctx context.Context) (string, error) {
-	data, create := content(objectstore.MinPart+1000), objectstore.PutOptions{IfAbsent: true}
+// checkMultipart uploads an object in two parts, checks that a second upload is rejected, and aborts it.
+func (p *checker) checkMultipart(ctx context.Context) (string, error) {
+	data, create := testData(objectstore.MinPart+1000), objectstore.PutOptions{IfAbsent: true}
 	want := objectstore.WantContent(objectstore.ContentOf(data))
 	p.keys = append(p.keys, p.key("parts"))
-	_, err := p.upload(ctx, "parts", create, data[:objectstore.MinPart], data[objectstore.MinPart:])
+	_, err := p.uploadParts(ctx, "parts", create, data[:objectstore.MinPart], data[objectstore.MinPart:])
 	if err != nil && !errors.Is(err, objectstore.ErrNoUpload) && !objectstore.Unknown(err) { // else it may have been done
 		return "", err
 	}
@@ -110,10 +110,10 @@ func (p *patient) multipart(ctx context.Context) (string, error) {
 		if err != nil {
 			return "", err
 		}
-		return "", fault("a multipart upload was read back with different content: do not use this store (%s)", said(back))
+		return "", fault("a multipart upload was read back with different content: do not use this store (%s)", rootCause(back))
 	}
-	up, err := p.upload(ctx, "parts", create, []byte("the second"))
-	err = p.refused(ctx, "parts", want, err, "the store ignores conditions when completing a multipart upload (If-None-Match: *): two brokers could "+
+	up, err := p.uploadParts(ctx, "parts", create, []byte("the second"))
+	err = p.expectOverwriteRejected(ctx, "parts", want, err, "the store ignores conditions when completing a multipart upload (If-None-Match: *): two brokers could "+
 		"overwrite each other's segments above 256 MiB; use a store, or a version of it, that honours them")
 	if err != nil {
 		return "", err
@@ -130,8 +130,8 @@ func (p *patient) multipart(ctx context.Context) (string, error) {
 	return "multipart uploads can be completed and aborted", nil
 }
 
-// upload performs a multipart upload.
-func (p *patient) upload(ctx context.Context, name string, opts objectstore.PutOptions, parts ...[]byte) (objectstore.Upload, error) {
+// uploadParts performs a multipart upload.
+func (p *checker) uploadParts(ctx context.Context, name string, opts objectstore.PutOptions, parts ...[]byte) (objectstore.Upload, error) {
 	up, err := p.b.StartUpload(ctx, p.key(name), opts)
 	if err != nil {
 		return nil, err
@@ -151,8 +151,8 @@ func (p *patient) upload(ctx context.Context, name string, opts objectstore.PutO
 	return up, err
 }
 
-// checksum checks that the store rejects data with a wrong checksum.
-func (p *patient) checksum(ctx context.Context) (string, error) {
+// checkChecksums checks that the store rejects data with a wrong checksum.
+func (p *checker) checkChecksums(ctx context.Context) (string, error) {
 	key := p.key("damaged")
 	p.keys = append(p.keys, key)
 	err := objectstore.PutDamaged(ctx, p.b, key)
@@ -166,15 +166,15 @@ func (p *patient) checksum(ctx context.Context) (string, error) {
 	return "", err
 }
 
-// clock compares the store's clock with this machine's. Directory buckets are skipped.
-func (p *patient) clock(ctx context.Context) {
-	asked, cancel := limited(ctx)
+// checkClock compares the store's clock with this machine's. Directory buckets are skipped.
+func (p *checker) checkClock(ctx context.Context) {
+	asked, cancel := withCheckTimeout(ctx)
 	info, err := p.b.Head(asked, p.first)
 	cancel()
 	if err == nil && info.Modified.IsZero() {
 		return
 	}
-	p.check(ctx, "clock", func(context.Context) (string, error) {
+	p.runCheck(ctx, "clock", func(context.Context) (string, error) {
 		skew, way := p.from.Sub(info.Modified), "behind"
 		if ahead := info.Modified.Sub(p.to); ahead > skew {
 			skew, way = ahead, "ahead of"
@@ -187,19 +187,19 @@ func (p *patient) clock(ctx context.Context) {
 	})
 }
 
-// rules checks the lifecycle rules and versioning, if the bucket supports them.
-func (p *patient) rules(ctx context.Context) {
-	asked, cancel := limited(ctx)
+// checkLifecycle checks the lifecycle rules and versioning, if the bucket supports them.
+func (p *checker) checkLifecycle(ctx context.Context) {
+	asked, cancel := withCheckTimeout(ctx)
 	r, err := objectstore.RulesOf(asked, p.b, "")
 	cancel()
 	if errors.Is(err, objectstore.ErrInvalid) {
 		return
 	}
-	p.check(ctx, "lifecycle", func(context.Context) (string, error) {
+	p.runCheck(ctx, "lifecycle", func(context.Context) (string, error) {
 		switch {
 		case err != nil:
 			return "", warn("the bucket's rules cannot be read: allow s3:GetLifecycleConfiguration and s3:GetBucketVersioning, or check manually that no "+
-				"rule deletes objects (%s)", said(err))
+				"rule deletes objects (%s)", rootCause(err))
 		case len(r.Expire) > 0:
 			return "", fault("a lifecycle rule deletes objects that Malachi still needs: remove it, or exclude this prefix (%s)", strings.Join(r.Expire, ", "))
 		case len(r.Archive) > 0:
@@ -210,7 +210,7 @@ func (p *patient) rules(ctx context.Context) {
 	if err != nil {
 		return
 	}
-	p.check(ctx, "versioning", func(context.Context) (string, error) {
+	p.runCheck(ctx, "versioning", func(context.Context) (string, error) {
 		if r.KeepsDeleted {
 			return "", warn("the bucket keeps deleted objects as noncurrent versions, which incur charges: add a lifecycle rule that removes noncurrent versions after a few days")
 		}
@@ -218,8 +218,8 @@ func (p *patient) rules(ctx context.Context) {
 	})
 }
 
-// remove deletes all test objects and uploads, and verifies the deletions.
-func (p *patient) remove(ctx context.Context) (string, error) {
+// cleanUp deletes all test objects and uploads, and verifies the deletions.
+func (p *checker) cleanUp(ctx context.Context) (string, error) {
 	var all error
 	if left, err := p.b.ListUploads(ctx, p.prefix, "", 0); err == nil { // finds uploads whose StartUpload response was lost
 		for _, u := range left.Uploads {
@@ -229,7 +229,7 @@ func (p *patient) remove(ctx context.Context) (string, error) {
 	for _, up := range p.uploads {
 		all = errors.Join(all, up.Abort(ctx))
 	}
-	for _, err := range objectstore.Erase(ctx, p.b, p.keys) {
+	for _, err := range objectstore.DeleteAndVerify(ctx, p.b, p.keys) {
 		if errors.Is(err, objectstore.ErrStillThere) {
 			return "", fault("the store acknowledges deletes but keeps the objects, so expired data would incur charges; remove %s manually", p.prefix)
 		}

@@ -31,46 +31,46 @@ type Finding struct {
 	Text  string `json:"text"`
 }
 
-// patience limits each check.
-const patience = time.Minute
+// checkTimeout limits each check.
+const checkTimeout = time.Minute
 
 // MaxSkew is how far the store's clock may be from this machine's.
 const MaxSkew = time.Minute
 
 // Examine runs all checks. If the first put fails, it returns only that finding.
 func Examine(ctx context.Context, b objectstore.Bucket) []Finding {
-	p := newPatient(b)
-	if !p.check(ctx, "put", p.put) {
+	p := newChecker(b)
+	if !p.runCheck(ctx, "put", p.checkPut) {
 		first := p.found
-		p.check(context.WithoutCancel(ctx), "delete", p.remove)
+		p.runCheck(context.WithoutCancel(ctx), "delete", p.cleanUp)
 		return first
 	}
-	p.check(ctx, "range", p.ranged)
-	p.check(ctx, "list", p.list)
-	p.check(ctx, "conditional put", p.conditional)
-	p.check(ctx, "multipart", p.multipart)
-	p.check(ctx, "checksum", p.checksum)
-	p.clock(ctx)
-	p.rules(ctx)
-	p.check(context.WithoutCancel(ctx), "delete", p.remove)
+	p.runCheck(ctx, "range", p.checkRangeGet)
+	p.runCheck(ctx, "list", p.checkList)
+	p.runCheck(ctx, "conditional put", p.checkConditionalPut)
+	p.runCheck(ctx, "multipart", p.checkMultipart)
+	p.runCheck(ctx, "checksum", p.checkChecksums)
+	p.checkClock(ctx)
+	p.checkLifecycle(ctx)
+	p.runCheck(context.WithoutCancel(ctx), "delete", p.cleanUp)
 	return p.found
 }
 
 // Brief runs a broker's startup checks: reachability, conditional puts and clock skew. It returns only faults.
 func Brief(ctx context.Context, b objectstore.Bucket) []Finding {
-	p := newPatient(b)
-	if p.check(ctx, "conditional put", p.conditional) {
-		p.clock(ctx)
+	p := newChecker(b)
+	if p.runCheck(ctx, "conditional put", p.checkConditionalPut) {
+		p.checkClock(ctx)
 	}
 	out := p.faults()
-	if p.check(context.WithoutCancel(ctx), "delete", p.remove); len(out) == 0 {
+	if p.runCheck(context.WithoutCancel(ctx), "delete", p.cleanUp); len(out) == 0 {
 		out = p.faults()
 	}
 	return out
 }
 
-// patient holds the state of one run.
-type patient struct {
+// checker holds the state of one run.
+type checker struct {
 	b       objectstore.Bucket
 	prefix  string
 	keys    []string
@@ -81,34 +81,34 @@ type patient struct {
 	from, to time.Time
 }
 
-func newPatient(b objectstore.Bucket) *patient {
+func newChecker(b objectstore.Bucket) *checker {
 	var id [8]byte
 	_, _ = rand.Read(id[:])                                                    // never fails
-	return &patient{b: b, prefix: "doctor-" + hex.EncodeToString(id[:]) + "-"} // no slash, which would leave a subdirectory in a directory bucket
+	return &checker{b: b, prefix: "doctor-" + hex.EncodeToString(id[:]) + "-"} // no slash, which would leave a subdirectory in a directory bucket
 }
 
-// complaint carries a warning or fault from a check. Any other error is a store failure and counts as a fault.
-type complaint struct {
+// findingError carries a warning or fault from a check. Any other error is a store failure and counts as a fault.
+type findingError struct {
 	level Level
 	text  string
 }
 
-func (c complaint) Error() string { return c.text }
+func (c findingError) Error() string { return c.text }
 
-func fault(format string, args ...any) error { return complaint{Fault, fmt.Sprintf(format, args...)} }
-func warn(format string, args ...any) error  { return complaint{Warning, fmt.Sprintf(format, args...)} }
+func fault(format string, args ...any) error { return findingError{Fault, fmt.Sprintf(format, args...)} }
+func warn(format string, args ...any) error  { return findingError{Warning, fmt.Sprintf(format, args...)} }
 
-func limited(ctx context.Context) (context.Context, context.CancelFunc) {
-	return context.WithTimeoutCause(ctx, patience, fmt.Errorf("no response within %v", patience))
+func withCheckTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+	return context.WithTimeoutCause(ctx, checkTimeout, fmt.Errorf("no response within %v", checkTimeout))
 }
 
-// check runs one check, records its finding, and reports whether it found no fault.
-func (p *patient) check(ctx context.Context, name string, do func(context.Context) (string, error)) bool {
-	ctx, cancel := limited(ctx)
+// runCheck runs one check, records its finding, and reports whether it found no fault.
+func (p *checker) runCheck(ctx context.Context, name string, do func(context.Context) (string, error)) bool {
+	ctx, cancel := withCheckTimeout(ctx)
 	defer cancel()
 	text, err := do(ctx)
 	f := Finding{name, OK, text}
-	if c, ok := errors.AsType[complaint](err); ok {
+	if c, ok := errors.AsType[findingError](err); ok {
 		f.Level, f.Text = c.level, c.text
 	} else if err != nil {
 		f.Level, f.Text = Fault, Explain(err)
@@ -117,7 +117,7 @@ func (p *patient) check(ctx context.Context, name string, do func(context.Contex
 	return f.Level != Fault
 }
 
-func (p *patient) faults() (out []Finding) {
+func (p *checker) faults() (out []Finding) {
 	for _, f := range p.found {
 		if f.Level == Fault {
 			out = append(out, f)
@@ -126,10 +126,10 @@ func (p *patient) faults() (out []Finding) {
 	return out
 }
 
-func (p *patient) key(name string) string { return p.prefix + name }
+func (p *checker) key(name string) string { return p.prefix + name }
 
-// store puts an object and remembers to remove it, also if the outcome is not known.
-func (p *patient) store(ctx context.Context, name string, c objectstore.Content, opts objectstore.PutOptions) error {
+// putTracked puts an object and remembers to remove it, also if the outcome is not known.
+func (p *checker) putTracked(ctx context.Context, name string, c objectstore.Content, opts objectstore.PutOptions) error {
 	key, from := p.key(name), time.Now()
 	p.keys = append(p.keys, key)
 	_, err := objectstore.Send(ctx, p.b, key, c, objectstore.SendOptions{PutOptions: opts})

@@ -40,7 +40,7 @@ func clean(t *testing.T, mem *memstore.Store) {
 	}
 }
 
-func TestHealthy(t *testing.T) {
+func TestHealthyBucketPasses(t *testing.T) {
 	mem := memstore.New(memstore.Config{})
 	found := doctor.Examine(t.Context(), mem)
 	if len(found) != 10 || len(not(found)) > 0 {
@@ -52,7 +52,7 @@ func TestHealthy(t *testing.T) {
 	clean(t, mem)
 }
 
-func TestFaults(t *testing.T) {
+func TestPersistentFaultsAreReported(t *testing.T) {
 	for name, c := range map[string]struct {
 		fault memstore.Fault
 		skew  time.Duration
@@ -129,7 +129,7 @@ func TestFaults(t *testing.T) {
 	}
 }
 
-func TestTransient(t *testing.T) {
+func TestTransientFaultsAreIgnored(t *testing.T) {
 	for _, c := range []struct {
 		kind  memstore.FaultKind
 		op    memstore.Op
@@ -160,7 +160,7 @@ func TestTransient(t *testing.T) {
 	}
 }
 
-func TestInterrupted(t *testing.T) {
+func TestCanceledRunCleansUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mem := memstore.New(memstore.Config{})
 		mem.Inject(memstore.Fault{Kind: memstore.HangBefore, Op: memstore.Complete, Times: 1})
@@ -175,7 +175,7 @@ func TestInterrupted(t *testing.T) {
 }
 
 // A real S3 server passes with both drivers, and common misconfigurations get one-line explanations.
-func TestGateway(t *testing.T) {
+func TestDiagnosesRealS3Server(t *testing.T) {
 	g := objecttest.StartGateway(t)
 	t.Setenv("AWS_ACCESS_KEY_ID", g.Access)
 	t.Setenv("AWS_SECRET_ACCESS_KEY", g.Secret)

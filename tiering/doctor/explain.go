@@ -29,25 +29,25 @@ func Explain(err error) string {
 	case errors.Is(err, objectstore.ErrNoBucket):
 		return "there is no such bucket: create it, or correct its name in the URL"
 	case e.Code == "InvalidAccessKeyId", e.Code == "SignatureDoesNotMatch", e.Code == "XAdminUserNotFound":
-		return "the store does not accept the credentials: check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (" + said(err) + ")"
+		return "the store does not accept the credentials: check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (" + rootCause(err) + ")"
 	case e.Code == objectstore.CodeArchived:
-		return said(err)
+		return rootCause(err)
 	case errors.Is(err, objectstore.ErrDenied):
-		return e.Op + " is denied: check the credentials and their permissions (" + said(err) + ")"
+		return e.Op + " is denied: check the credentials and their permissions (" + rootCause(err) + ")"
 	case strings.Contains(err.Error(), "get credentials") && strings.Contains(err.Error(), "StatusCode: "): // the credential provider responded with an error
-		return "the credential provider returned an error (" + said(err) + ")"
+		return "the credential provider returned an error (" + rootCause(err) + ")"
 	case strings.Contains(err.Error(), "get credentials"): // the SDK has no error of its own for it
 		return none
 	case e.Status == 301 || e.Code == "AuthorizationHeaderMalformed":
-		return "the bucket is in another region: name it with region= in the URL (" + said(err) + ")"
+		return "the bucket is in another region: name it with region= in the URL (" + rootCause(err) + ")"
 	case errors.Is(err, objectstore.ErrUnavailable) && e.Status == 0:
-		return "the store is unreachable: check the endpoint and the network (" + said(err) + ")"
+		return "the store is unreachable: check the endpoint and the network (" + rootCause(err) + ")"
 	}
-	return e.Op + " failed (" + said(err) + ")"
+	return e.Op + " failed (" + rootCause(err) + ")"
 }
 
-// said returns the underlying store or network error message.
-func said(err error) string {
+// rootCause returns the underlying store or network error message.
+func rootCause(err error) string {
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		return oneLine(op.Error())
 	}

@@ -12,7 +12,7 @@ import (
 )
 
 // Corrupt, foreign and newer-format lists are rejected.
-func TestBrokersOfACluster(t *testing.T) {
+func TestBrokerListRoundTrips(t *testing.T) {
 	b := memstore.New(memstore.Config{})
 	if _, err := ReadBrokers(t.Context(), b, theCluster); !errors.Is(err, objectstore.ErrNotFound) {
 		t.Errorf("nothing was recorded: %v", err)

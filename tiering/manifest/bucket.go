@@ -29,7 +29,7 @@ type Ref struct {
 }
 
 const (
-	ofCluster    = "cluster"
+	clusterDir   = "cluster"
 	suffix       = ".manifest"
 	groupsSuffix = ".groups"
 )
@@ -49,7 +49,7 @@ func (r Ref) prefix() string {
 		return GroupsPrefix(r.Cluster) + r.Topic.String() + "/"
 	}
 	if r.Topic.IsZero() {
-		return Prefix(r.Cluster) + ofCluster + "/"
+		return Prefix(r.Cluster) + clusterDir + "/"
 	}
 	return Prefix(r.Cluster) + r.Topic.String() + "/"
 }
@@ -73,7 +73,7 @@ func ParseKey(c storage.ClusterID, key string) (Ref, error) {
 	}
 	of, version, _ := strings.Cut(rest, "/")
 	var err1, err2 error
-	if groups || of != ofCluster {
+	if groups || of != clusterDir {
 		r.Topic, err1 = storage.ParseTopicUID(of)
 	}
 	r.Version, err2 = strconv.ParseUint(strings.TrimSuffix(version, r.suffix()), 10, 64)
@@ -110,7 +110,7 @@ func Write(ctx context.Context, b objectstore.Bucket, m Manifest) error {
 	case !errors.Is(err, objectstore.ErrExists):
 		return fmt.Errorf("write manifest: %w", err)
 	}
-	there, err := read(ctx, b, key)
+	there, err := readFile(ctx, b, key)
 	if err != nil {
 		return fmt.Errorf("read existing manifest %s: %w", key, err)
 	}
@@ -148,15 +148,15 @@ func sameContent(there []byte, m Manifest, file []byte) (bool, error) {
 
 // Newest reads a topic's manifest with the highest version, probing past a possibly stale listing. It never falls back to an older version; use NewestReadable or ReadTopic for that. Errors: objectstore.ErrNotFound (no manifest), storage.ErrCorrupt, storage.ErrNewerFormat, or objectstore's.
 func Newest(ctx context.Context, b objectstore.Bucket, c storage.ClusterID, topic storage.TopicUID) (*Topic, error) {
-	return newest(ctx, b, Ref{Cluster: c, Topic: topic}, ReadTopic)
+	return readNewest(ctx, b, Ref{Cluster: c, Topic: topic}, ReadTopic)
 }
 
 // NewestCluster is Newest for the cluster manifest.
 func NewestCluster(ctx context.Context, b objectstore.Bucket, c storage.ClusterID) (*Cluster, error) {
-	return newest(ctx, b, Ref{Cluster: c}, ReadCluster)
+	return readNewest(ctx, b, Ref{Cluster: c}, ReadCluster)
 }
 
-func newest[T any](ctx context.Context, b objectstore.Bucket, r Ref, readAt func(context.Context, objectstore.Bucket, Ref) (T, error)) (T, error) {
+func readNewest[T any](ctx context.Context, b objectstore.Bucket, r Ref, readAt func(context.Context, objectstore.Bucket, Ref) (T, error)) (T, error) {
 	var none T
 	seen, err := Versions(ctx, b, r)
 	if err != nil {
@@ -165,7 +165,7 @@ func newest[T any](ctx context.Context, b objectstore.Bucket, r Ref, readAt func
 	if len(seen) > 0 {
 		r.Version = seen[len(seen)-1]
 	}
-	if r.Version, err = probe(ctx, b, r); err != nil {
+	if r.Version, err = probeNewerVersions(ctx, b, r); err != nil {
 		return none, err
 	}
 	if r.Version == 0 {
@@ -178,8 +178,8 @@ func newest[T any](ctx context.Context, b objectstore.Bucket, r Ref, readAt func
 	return m, err
 }
 
-// probe returns the highest version that HEAD requests find, starting from r's.
-func probe(ctx context.Context, b objectstore.Bucket, r Ref) (uint64, error) {
+// probeNewerVersions returns the highest version that HEAD requests find, starting from r's.
+func probeNewerVersions(ctx context.Context, b objectstore.Bucket, r Ref) (uint64, error) {
 	best := r.Version
 	for v := best + 1; v != 0 && v <= best+probes; v++ {
 		r.Version = v
@@ -197,7 +197,7 @@ func probe(ctx context.Context, b objectstore.Bucket, r Ref) (uint64, error) {
 // Versions lists the versions of r's manifest in ascending order, ignoring r.Version and unparsable keys.
 func Versions(ctx context.Context, b objectstore.Bucket, r Ref) ([]uint64, error) {
 	var out []uint64
-	err := list(ctx, b, r.prefix(), func(key string) {
+	err := listKeys(ctx, b, r.prefix(), func(key string) {
 		if found, err := ParseKey(r.Cluster, key); err == nil {
 			out = append(out, found.Version)
 		}
@@ -205,8 +205,8 @@ func Versions(ctx context.Context, b objectstore.Bucket, r Ref) ([]uint64, error
 	return out, err
 }
 
-// Beyond returns the highest listed version above r's, or 0.
-func Beyond(ctx context.Context, b objectstore.Bucket, r Ref) (uint64, error) {
+// HighestAbove returns the highest listed version above r's, or 0.
+func HighestAbove(ctx context.Context, b objectstore.Bucket, r Ref) (uint64, error) {
 	best := uint64(0)
 	err := objectstore.EachAfter(ctx, b, r.prefix(), r.Key(), func(o objectstore.Info) error {
 		if found, err := ParseKey(r.Cluster, o.Key); err == nil {
@@ -222,7 +222,7 @@ func Beyond(ctx context.Context, b objectstore.Bucket, r Ref) (uint64, error) {
 
 // Topics lists the topics that have a manifest, in UID order, and any unparsable keys.
 func Topics(ctx context.Context, b objectstore.Bucket, c storage.ClusterID) (topics []storage.TopicUID, strange []string, err error) {
-	err = list(ctx, b, Prefix(c), func(key string) {
+	err = listKeys(ctx, b, Prefix(c), func(key string) {
 		r, err := ParseKey(c, key)
 		switch {
 		case err != nil:
@@ -234,8 +234,8 @@ func Topics(ctx context.Context, b objectstore.Bucket, c storage.ClusterID) (top
 	return topics, strange, err
 }
 
-// list calls each for every key with the prefix.
-func list(ctx context.Context, b objectstore.Bucket, prefix string, each func(key string)) error {
+// listKeys calls each for every key with the prefix.
+func listKeys(ctx context.Context, b objectstore.Bucket, prefix string, each func(key string)) error {
 	err := objectstore.Each(ctx, b, prefix, func(o objectstore.Info) error {
 		each(o.Key)
 		return nil
@@ -246,8 +246,8 @@ func list(ctx context.Context, b objectstore.Bucket, prefix string, each func(ke
 	return nil
 }
 
-// Readable returns the error from reading the manifest r, if any.
-func Readable(ctx context.Context, b objectstore.Bucket, r Ref) (err error) {
+// CheckReadable returns the error from reading the manifest r, if any.
+func CheckReadable(ctx context.Context, b objectstore.Bucket, r Ref) (err error) {
 	if r.Topic.IsZero() {
 		_, err = ReadCluster(ctx, b, r)
 	} else {
@@ -267,7 +267,7 @@ func ReadCluster(ctx context.Context, b objectstore.Bucket, r Ref) (*Cluster, er
 }
 
 func readAs[T Manifest](ctx context.Context, b objectstore.Bucket, r Ref, decode func([]byte) (T, error)) (none T, err error) {
-	file, err := read(ctx, b, r.Key())
+	file, err := readFile(ctx, b, r.Key())
 	if err != nil {
 		return none, fmt.Errorf("read manifest: %w", err)
 	}
@@ -281,8 +281,8 @@ func readAs[T Manifest](ctx context.Context, b objectstore.Bucket, r Ref, decode
 	return m, nil
 }
 
-// read downloads a manifest, rejecting oversized objects first.
-func read(ctx context.Context, b objectstore.Bucket, key string) (_ []byte, err error) {
+// readFile downloads a manifest, rejecting oversized objects first.
+func readFile(ctx context.Context, b objectstore.Bucket, key string) (_ []byte, err error) {
 	body, info, err := b.Get(ctx, key, objectstore.Whole)
 	if err != nil {
 		return nil, err

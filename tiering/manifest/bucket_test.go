@@ -40,7 +40,7 @@ func put(t *testing.T, b objectstore.Bucket, key string, data []byte) {
 	}
 }
 
-func TestNames(t *testing.T) {
+func TestKeysRoundTripAndSortByVersion(t *testing.T) {
 	last := ""
 	for _, v := range []uint64{1, 9, 10, 99_999, 1 << 40, 1<<64 - 1} {
 		r := Ref{Cluster: theCluster, Topic: theTopic, Version: v}
@@ -94,7 +94,7 @@ func TestWriteOnce(t *testing.T) {
 }
 
 // An unreadable latest manifest is an error, not a reason to fall back.
-func TestNewest(t *testing.T) {
+func TestNewestToleratesStaleListing(t *testing.T) {
 	ctx := t.Context()
 	s := memstore.New(memstore.Config{})
 	if _, err := Newest(ctx, s, theCluster, theTopic); !errors.Is(err, objectstore.ErrNotFound) {
@@ -177,7 +177,7 @@ func TestUnknownIsNotAbsent(t *testing.T) {
 	}
 }
 
-func TestHostileStore(t *testing.T) {
+func TestWriteIsExactUnderStoreFaults(t *testing.T) {
 	inv.Covers(t, "INV-T9")
 	m := sampleAt(5)
 	file := encode(t, m)
@@ -187,7 +187,7 @@ func TestHostileStore(t *testing.T) {
 			for _, before := range []bool{false, true} {
 				synctest.Test(t, func(t *testing.T) {
 					s := memstore.New(memstore.Config{})
-					b := retry.Wrap(s, retry.Config{Silence: 5 * time.Second})
+					b := retry.Wrap(s, retry.Config{IdleTimeout: 5 * time.Second})
 					if before {
 						mustWrite(t, s, m)
 					}
@@ -251,13 +251,13 @@ func (e endless) List(ctx context.Context, prefix, _ string, limit int) (objects
 	return page, err
 }
 
-func TestPagesEnd(t *testing.T) {
+func TestStuckPaginationIsAnError(t *testing.T) {
 	for _, there := range []int{0, 2} {
 		b := endless{memstore.New(memstore.Config{})}
 		for v := range there {
 			mustWrite(t, b, sampleAt(uint64(v)+7))
 		}
-		_, beyond := Beyond(t.Context(), b, sampleAt(6).Ref())
+		_, beyond := HighestAbove(t.Context(), b, sampleAt(6).Ref())
 		_, newest := Newest(t.Context(), b, theCluster, theTopic)
 		_, _, topics := Topics(t.Context(), b, theCluster)
 		for what, err := range map[string]error{"beyond": beyond, "newest": newest, "topics": topics} {

@@ -13,7 +13,7 @@ func (t *Topic) Check() error {
 	switch {
 	case t.Cluster.IsZero() || t.UID.IsZero() || t.MetaVersion == 0:
 		return invalid("no cluster, uid or version")
-	case !text(t.Name, 1, MaxName) || !text(t.Policy, 0, MaxName):
+	case !isValidText(t.Name, 1, MaxName) || !isValidText(t.Policy, 0, MaxName):
 		return invalid("name or policy: want at most %d bytes of UTF-8", MaxName)
 	case t.State != TopicActive && t.State != TopicDeleting:
 		return invalid("state %d of the topic", t.State)
@@ -27,7 +27,7 @@ func (t *Topic) Check() error {
 		return invalid("%d labels: at most %d", len(t.Labels), MaxLabels)
 	}
 	for k, v := range t.Labels {
-		if !text(k, 1, MaxLabelKey) || !text(v, 0, MaxLabelValue) {
+		if !isValidText(k, 1, MaxLabelKey) || !isValidText(v, 0, MaxLabelValue) {
 			return invalid("label %.40q", k)
 		}
 	}
@@ -51,8 +51,8 @@ func (t *Topic) Check() error {
 	return t.checkGroups()
 }
 
-// text reports whether s is UTF-8 of low to high bytes.
-func text(s string, low, high int) bool {
+// isValidText reports whether s is UTF-8 of low to high bytes.
+func isValidText(s string, low, high int) bool {
 	return len(s) >= low && len(s) <= high && utf8.ValidString(s)
 }
 
@@ -124,14 +124,14 @@ func (s *Segment) check() error {
 		return invalid("an object under attempt %d of %d", o.Attempt, s.Attempt)
 	case !o.Origin.IsZero() && (o.Origin.Cluster.IsZero() || o.Origin.Topic.IsZero()):
 		return invalid("object has an incomplete origin")
-	case !text(o.Bucket, 1, MaxBucketURL) || secret(o.Bucket):
+	case !isValidText(o.Bucket, 1, MaxBucketURL) || hasCredentials(o.Bucket):
 		return invalid("the URL of its bucket is empty, too long or holds credentials")
 	}
 	return nil
 }
 
-// secret reports whether s is a URL with credentials, which must not be written to a bucket.
-func secret(s string) bool {
+// hasCredentials reports whether s is a URL with credentials, which must not be written to a bucket.
+func hasCredentials(s string) bool {
 	u, err := url.Parse(s)
 	return err == nil && u.User != nil
 }
@@ -157,7 +157,7 @@ func (t *Topic) checkLineage() error {
 			if parent == nil || !parent.State.Closed() || p.Slice != parent.Slice || p.End != parent.SealedEnd {
 				return invalid("range %s: parent %s is not a sealed range of the topic with this slice and end", r.ID, p.Range)
 			}
-			if len(r.Parents) == 2 && (!r.Slice.Covers(p.Slice) || r.Parents[1-k].Range == p.Range) || !parent.Slice.Meets(r.Slice) {
+			if len(r.Parents) == 2 && (!r.Slice.Covers(p.Slice) || r.Parents[1-k].Range == p.Range) || !parent.Slice.Overlaps(r.Slice) {
 				return invalid("range %s: slice %s is not that of parent %s", r.ID, r.Slice, p.Range)
 			}
 			if len(r.Parents) == 1 && !p.Slice.Covers(r.Slice) {
@@ -166,25 +166,25 @@ func (t *Topic) checkLineage() error {
 			children[p.Range] = append(children[p.Range], overlap(r.Slice, p.Slice))
 		}
 	}
-	if !tiles(storage.Slice{}, roots) {
+	if !coversExactly(storage.Slice{}, roots) {
 		return invalid("the first ranges do not cover the keyspace once")
 	}
-	if err := acyclic(t.Ranges); err != nil || t.State == TopicDeleting {
+	if err := checkAcyclic(t.Ranges); err != nil || t.State == TopicDeleting {
 		return err // a deleted topic's heads were sealed and have no children
 	}
-	if !tiles(storage.Slice{}, owners) {
+	if !coversExactly(storage.Slice{}, owners) {
 		return invalid("the unsealed ranges do not cover the keyspace exactly once")
 	}
 	for i := range t.Ranges {
-		if r := &t.Ranges[i]; r.State.Closed() && !tiles(r.Slice, children[r.ID]) {
+		if r := &t.Ranges[i]; r.State.Closed() && !coversExactly(r.Slice, children[r.ID]) {
 			return invalid("range %s is sealed, but its children do not cover its slice exactly once", r.ID)
 		}
 	}
 	return nil
 }
 
-// acyclic reports a range that is among its own ancestors.
-func acyclic(ranges []Range) error {
+// checkAcyclic reports a range that is among its own ancestors.
+func checkAcyclic(ranges []Range) error {
 	waits := make(map[storage.RangeID]int, len(ranges)) // for how many parents
 	next := map[storage.RangeID][]storage.RangeID{}
 	var ready []storage.RangeID
@@ -222,8 +222,8 @@ func overlap(a, b storage.Slice) storage.Slice {
 	return a
 }
 
-// tiles reports whether parts cover whole exactly once.
-func tiles(whole storage.Slice, parts []storage.Slice) bool {
+// coversExactly reports whether parts cover whole exactly once.
+func coversExactly(whole storage.Slice, parts []storage.Slice) bool {
 	slices.SortFunc(parts, func(a, b storage.Slice) int { return order(a.First() < b.First()) })
 	next, done := whole.First(), false
 	for _, p := range parts {
@@ -246,7 +246,7 @@ func (t *Topic) checkGroups() error {
 	}
 	for i := range t.Groups {
 		g := &t.Groups[i]
-		if !text(g.Name, 1, MaxName) || i > 0 && t.Groups[i-1].Name >= g.Name || g.Frontier.Topic != t.UID {
+		if !isValidText(g.Name, 1, MaxName) || i > 0 && t.Groups[i-1].Name >= g.Name || g.Frontier.Topic != t.UID {
 			return invalid("group %.40q has no name, is out of order, or belongs to another topic", g.Name)
 		}
 		if err := g.Frontier.Check(); err != nil {
@@ -272,14 +272,14 @@ func (c *Cluster) Check() error {
 	}
 	for i := range c.Policies {
 		p := &c.Policies[i]
-		if !text(p.Name, 1, MaxName) || i > 0 && c.Policies[i-1].Name >= p.Name || len(p.Settings) > MaxSettings {
+		if !isValidText(p.Name, 1, MaxName) || i > 0 && c.Policies[i-1].Name >= p.Name || len(p.Settings) > MaxSettings {
 			return invalid("policy %.40q has no name, is out of order, or has more than %d settings", p.Name, MaxSettings)
 		}
 		for k, s := range p.Settings {
 			switch {
-			case !text(s.Key, 1, MaxSettingKey) || k > 0 && p.Settings[k-1].Key >= s.Key:
+			case !isValidText(s.Key, 1, MaxSettingKey) || k > 0 && p.Settings[k-1].Key >= s.Key:
 				return invalid("policy %.40q: setting %.40q has no key or is out of order", p.Name, s.Key)
-			case !text(s.Text, 0, MaxSettingText) || s.Off && s.Text != "" || secret(s.Text):
+			case !isValidText(s.Text, 0, MaxSettingText) || s.Off && s.Text != "" || hasCredentials(s.Text):
 				return invalid("policy %.40q: setting %s is too long, off and set at once, or holds credentials", p.Name, s.Key)
 			}
 		}

@@ -18,11 +18,11 @@ const (
 )
 
 // NeedsChunks reports whether groups exceed a version 1 file.
-func NeedsChunks(groups []GroupPlace) bool { return countFitting(groups) < len(groups) }
+func NeedsChunks(groups []GroupPosition) bool { return countFitting(groups) < len(groups) }
 
 // countFitting returns how many of the first groups fit a version 1 file. Within
 // maxMessages, positions and names cannot reach MaxBytes.
-func countFitting(groups []GroupPlace) int {
+func countFitting(groups []GroupPosition) int {
 	messages := 0
 	for i := range groups {
 		messages += 2 + len(groups[i].Frontier.Positions) // the group, its cursor, and the positions

@@ -42,7 +42,7 @@ func (t *Topic) Encode() ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("manifest of topic %.40q: %w", t.Name, err)
 	}
-	return seal(kindTopic, p)
+	return encodeFile(kindTopic, p)
 }
 
 // Encode serializes c. Errors: storage.ErrInvalid (Check), storage.ErrTooLarge.
@@ -50,13 +50,13 @@ func (c *Cluster) Encode() ([]byte, error) {
 	if err := c.Check(); err != nil {
 		return nil, fmt.Errorf("manifest of cluster %s: %w", c.Cluster, err)
 	}
-	return seal(kindCluster, clusterToProto(c))
+	return encodeFile(kindCluster, clusterToProto(c))
 }
 
 // DecodeTopic reads what Topic.Encode wrote. Errors: storage.ErrCorrupt, storage.ErrNewerFormat.
 func DecodeTopic(b []byte) (*Topic, error) {
 	var p intrav1.TopicManifest
-	if err := open(b, kindTopic, &p); err != nil {
+	if err := decodeFile(b, kindTopic, &p); err != nil {
 		return nil, err
 	}
 	t, err := topicFromProto(&p)
@@ -72,7 +72,7 @@ func DecodeTopic(b []byte) (*Topic, error) {
 // DecodeCluster reads what Cluster.Encode wrote. Errors: storage.ErrCorrupt, storage.ErrNewerFormat.
 func DecodeCluster(b []byte) (*Cluster, error) {
 	var p intrav1.ClusterManifest
-	if err := open(b, kindCluster, &p); err != nil {
+	if err := decodeFile(b, kindCluster, &p); err != nil {
 		return nil, err
 	}
 	c, err := clusterFromProto(&p)
@@ -85,14 +85,14 @@ func DecodeCluster(b []byte) (*Cluster, error) {
 	return c, nil
 }
 
-// seal serializes body with a header and CRC.
-func seal(kind uint16, body proto.Message) ([]byte, error) {
+// encodeFile serializes body with a header and CRC.
+func encodeFile(kind uint16, body proto.Message) ([]byte, error) {
 	b := make([]byte, headBytes, headBytes+proto.Size(body)+4)
 	b, err := deterministic.MarshalAppend(b, body)
 	if err != nil {
 		return nil, fmt.Errorf("manifest: %w", err)
 	}
-	if err := bounded(body.ProtoReflect().Descriptor(), b[headBytes:]); err != nil || len(b)+4 > MaxBytes {
+	if err := checkBounds(body.ProtoReflect().Descriptor(), b[headBytes:]); err != nil || len(b)+4 > MaxBytes {
 		return nil, fmt.Errorf("manifest of %d bytes: at most %d, and %d parts: %w", len(b)+4, MaxBytes, maxMessages, storage.ErrTooLarge)
 	}
 	return finishFile(b, formatVersion, kind), nil
@@ -108,8 +108,8 @@ func finishFile(b []byte, version, kind uint16) []byte {
 	return le.AppendUint32(b, crc32.Checksum(b, castagnoli))
 }
 
-// open verifies a file and unmarshals its body. The CRC is checked first, so that a bit flip is reported as corruption and not as a newer format.
-func open(b []byte, kind uint16, body proto.Message) error {
+// decodeFile verifies a file and unmarshals its body. The CRC is checked first, so that a bit flip is reported as corruption and not as a newer format.
+func decodeFile(b []byte, kind uint16, body proto.Message) error {
 	le := binary.LittleEndian
 	n := len(b)
 	switch {
@@ -126,7 +126,7 @@ func open(b []byte, kind uint16, body proto.Message) error {
 }
 
 func unmarshal(b []byte, body proto.Message) error {
-	if err := bounded(body.ProtoReflect().Descriptor(), b); err != nil {
+	if err := checkBounds(body.ProtoReflect().Descriptor(), b); err != nil {
 		return err
 	}
 	if err := proto.Unmarshal(b, body); err != nil {
@@ -135,13 +135,13 @@ func unmarshal(b []byte, body proto.Message) error {
 	return nil
 }
 
-// bounded scans a body without allocating. It rejects more than maxMessages messages and list elements, and unknown fields, which could change the meaning.
-func bounded(d protoreflect.MessageDescriptor, b []byte) error {
+// checkBounds scans a body without allocating. It rejects more than maxMessages messages and list elements, and unknown fields, which could change the meaning.
+func checkBounds(d protoreflect.MessageDescriptor, b []byte) error {
 	left := maxMessages
-	return count(d, b, &left, 0)
+	return countMessages(d, b, &left, 0)
 }
 
-func count(d protoreflect.MessageDescriptor, b []byte, left *int, depth int) error {
+func countMessages(d protoreflect.MessageDescriptor, b []byte, left *int, depth int) error {
 	for len(b) > 0 {
 		num, typ, n := protowire.ConsumeTag(b)
 		if n < 0 {
@@ -162,7 +162,7 @@ func count(d protoreflect.MessageDescriptor, b []byte, left *int, depth int) err
 			if depth > 8 {
 				return corrupt("too deep")
 			}
-			if err := count(f.Message(), inner, left, depth+1); err != nil {
+			if err := countMessages(f.Message(), inner, left, depth+1); err != nil {
 				return err
 			}
 		}
@@ -175,13 +175,13 @@ func corrupt(format string, args ...any) error {
 	return fmt.Errorf("manifest: %s: %w", fmt.Sprintf(format, args...), storage.ErrCorrupt)
 }
 
-// table assigns 1-based indexes to values in order of first use.
-type table[T comparable] struct {
+// interner assigns 1-based indexes to values in order of first use.
+type interner[T comparable] struct {
 	of   map[T]uint32
 	list []T
 }
 
-func (t *table[T]) number(v T) uint32 {
+func (t *interner[T]) intern(v T) uint32 {
 	if n, ok := t.of[v]; ok {
 		return n
 	}
@@ -200,8 +200,8 @@ func topicToProto(t *Topic) (*intrav1.TopicManifest, error) {
 	for _, k := range slices.Sorted(maps.Keys(t.Labels)) {
 		p.Labels = append(p.Labels, &intrav1.Label{Key: k, Value: t.Labels[k]})
 	}
-	var buckets table[string]
-	var origins table[Origin]
+	var buckets interner[string]
+	var origins interner[Origin]
 	for i := range t.Ranges {
 		p.Ranges = append(p.Ranges, rangeToProto(&t.Ranges[i], &buckets, &origins))
 	}
@@ -217,14 +217,14 @@ func topicToProto(t *Topic) (*intrav1.TopicManifest, error) {
 	if err != nil {
 		return nil, err
 	}
-	if bounded(body.ProtoReflect().Descriptor(), b) != nil {
+	if checkBounds(body.ProtoReflect().Descriptor(), b) != nil {
 		return nil, fmt.Errorf("positions of groups: at most %d: %w", maxMessages, storage.ErrTooLarge)
 	}
 	p.Groups = &intrav1.ManifestSection{Version: groupsVersion, Body: b}
 	return p, nil
 }
 
-func rangeToProto(r *Range, buckets *table[string], origins *table[Origin]) *intrav1.ManifestRange {
+func rangeToProto(r *Range, buckets *interner[string], origins *interner[Origin]) *intrav1.ManifestRange {
 	p := &intrav1.ManifestRange{Timeline: uint64(r.ID.Timeline), Seq: r.ID.Seq, SlicePrefix: r.Slice.Prefix, SliceDepth: uint32(r.Slice.Depth),
 		State: intrav1.ManifestRangeState(r.State), Start: uint64(r.Start), SealedEnd: uint64(r.SealedEnd), NextSegment: r.NextSegment, Restored: r.Restored}
 	for _, pa := range r.Parents {
@@ -240,9 +240,9 @@ func rangeToProto(r *Range, buckets *table[string], origins *table[Origin]) *int
 				CountUnknown: l.CountUnknown}
 		}
 		if o := s.Object; o != nil {
-			sp.Object = &intrav1.ManifestObject{Attempt: o.Attempt, Bytes: o.Bytes, Bucket: buckets.number(o.Bucket), Time: int64(o.Time)}
+			sp.Object = &intrav1.ManifestObject{Attempt: o.Attempt, Bytes: o.Bytes, Bucket: buckets.intern(o.Bucket), Time: int64(o.Time)}
 			if !o.Origin.IsZero() {
-				sp.Object.Origin = origins.number(o.Origin)
+				sp.Object.Origin = origins.intern(o.Origin)
 			}
 		}
 		p.Segments = append(p.Segments, sp)
@@ -276,8 +276,8 @@ func (d *decoder) slice(prefix, depth uint32) storage.Slice {
 	return s
 }
 
-// at returns the value with a 1-based index.
-func at[T any](d *decoder, list []T, number uint32) (v T) {
+// lookupInterned returns the value with a 1-based index.
+func lookupInterned[T any](d *decoder, list []T, number uint32) (v T) {
 	if number == 0 || int64(number) > int64(len(list)) {
 		d.bad = true
 		return v
@@ -352,9 +352,9 @@ func (d *decoder) segment(p *intrav1.ManifestSegment, buckets []string, origins 
 			CountUnknown: l.CountUnknown}
 	}
 	if o := p.Object; o != nil {
-		s.Object = &Object{Attempt: o.Attempt, Bytes: o.Bytes, Bucket: at(d, buckets, o.Bucket), Time: storage.Time(o.Time)}
+		s.Object = &Object{Attempt: o.Attempt, Bytes: o.Bytes, Bucket: lookupInterned(d, buckets, o.Bucket), Time: storage.Time(o.Time)}
 		if o.Origin != 0 {
-			s.Object.Origin = at(d, origins, o.Origin)
+			s.Object.Origin = lookupInterned(d, origins, o.Origin)
 			d.bad = d.bad || s.Object.Origin.IsZero()
 		}
 	}

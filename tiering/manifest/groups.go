@@ -16,12 +16,12 @@ import (
 type Groups struct {
 	Cluster storage.ClusterID
 	Topic   storage.TopicUID
-	Version uint64       // from 1
-	Groups  []GroupPlace // by name
+	Version uint64          // from 1
+	Groups  []GroupPosition // by name
 }
 
-// GroupPlace is a consumer group's committed position. It may refer to ranges that are newer than the topic's manifest.
-type GroupPlace struct {
+// GroupPosition is a consumer group's committed position. It may refer to ranges that are newer than the topic's manifest.
+type GroupPosition struct {
 	Group
 	Committed storage.Time // time of the last commit
 }
@@ -38,7 +38,7 @@ func (g *Groups) Check() error {
 	}
 	for i := range g.Groups {
 		p := &g.Groups[i]
-		if !text(p.Name, 1, MaxName) || i > 0 && g.Groups[i-1].Name >= p.Name || p.Frontier.Topic != g.Topic {
+		if !isValidText(p.Name, 1, MaxName) || i > 0 && g.Groups[i-1].Name >= p.Name || p.Frontier.Topic != g.Topic {
 			return invalid("group %.40q has no name, is out of order, or belongs to another topic", p.Name)
 		}
 		if err := p.Frontier.Check(); err != nil {
@@ -60,13 +60,13 @@ func (g *Groups) Encode() ([]byte, error) {
 }
 
 // encodeChunk returns a version 1 file with some of g's groups.
-func (g *Groups) encodeChunk(groups []GroupPlace) ([]byte, error) {
+func (g *Groups) encodeChunk(groups []GroupPosition) ([]byte, error) {
 	p := &intrav1.GroupsManifest{ClusterId: g.Cluster[:], TopicUid: g.Topic[:], Version: g.Version}
 	for i := range groups {
 		at := &groups[i]
 		p.Groups = append(p.Groups, &intrav1.GroupPlace{Name: at.Name, Generation: at.Generation, Frontier: cursorToProto(&at.Frontier), CommitTime: int64(at.Committed)})
 	}
-	return seal(kindGroups, p)
+	return encodeFile(kindGroups, p)
 }
 
 // DecodeGroups reads what Groups.Encode wrote. Errors: storage.ErrCorrupt, storage.ErrNewerFormat.
@@ -88,14 +88,14 @@ func DecodeGroups(b []byte) (*Groups, error) {
 // decodeChunk reads a version 1 file. The caller checks the result.
 func decodeChunk(b []byte) (*Groups, error) {
 	var p intrav1.GroupsManifest
-	if err := open(b, kindGroups, &p); err != nil {
+	if err := decodeFile(b, kindGroups, &p); err != nil {
 		return nil, err
 	}
 	d := &decoder{}
 	g := &Groups{Cluster: d.id(p.ClusterId), Topic: d.id(p.TopicUid), Version: p.Version}
 	for _, at := range p.Groups {
 		place := d.group(&intrav1.GroupFrontier{Name: at.GetName(), Generation: at.GetGeneration(), Frontier: at.GetFrontier()}, g.Topic)
-		g.Groups = append(g.Groups, GroupPlace{Group: place, Committed: storage.Time(at.GetCommitTime())})
+		g.Groups = append(g.Groups, GroupPosition{Group: place, Committed: storage.Time(at.GetCommitTime())})
 	}
 	if d.bad {
 		return nil, corrupt("malformed groups")
@@ -106,7 +106,7 @@ func decodeChunk(b []byte) (*Groups, error) {
 // WriteGroups backs up the positions returned by read, which must be linearizable. last is the version that the caller wrote before, or 0. It returns the new version, or 0 if there are no groups and no earlier backup.
 //
 // A delayed writer must not replace newer positions. So it finds the highest version first, then reads the groups, and then creates the next version, which only one writer can do. Errors are those of read and Write. After storage.ErrConflict, retry with last set to 0.
-func WriteGroups(ctx context.Context, b objectstore.Bucket, c storage.ClusterID, topic storage.TopicUID, last uint64, read func() ([]GroupPlace, error)) (version uint64, err error) {
+func WriteGroups(ctx context.Context, b objectstore.Bucket, c storage.ClusterID, topic storage.TopicUID, last uint64, read func() ([]GroupPosition, error)) (version uint64, err error) {
 	ref := Ref{Cluster: c, Topic: topic, Version: last, Groups: true}
 	if last == 0 {
 		seen, err := Versions(ctx, b, ref)

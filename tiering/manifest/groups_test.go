@@ -16,13 +16,13 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-func placeAt(name string, o storage.Offset) GroupPlace {
+func placeAt(name string, o storage.Offset) GroupPosition {
 	f := frontier.Frontier{Topic: theTopic, Positions: []frontier.Position{{Range: rid(7, 9), Offset: o}}}
-	return GroupPlace{Group: Group{Name: name, Generation: 3, Frontier: f}, Committed: 99}
+	return GroupPosition{Group: Group{Name: name, Generation: 3, Frontier: f}, Committed: 99}
 }
 
 func sampleGroups(version uint64) *Groups {
-	return &Groups{Cluster: theCluster, Topic: theTopic, Version: version, Groups: []GroupPlace{placeAt("a", 5), placeAt("b", 6)}}
+	return &Groups{Cluster: theCluster, Topic: theTopic, Version: version, Groups: []GroupPosition{placeAt("a", 5), placeAt("b", 6)}}
 }
 
 // Released backups must stay readable, and corruption must be detected.
@@ -60,7 +60,7 @@ func TestFrozenGroups(t *testing.T) {
 	}
 }
 
-func TestDamagedGroups(t *testing.T) {
+func TestCorruptGroupBackupFallsBack(t *testing.T) {
 	b := memstore.New(memstore.Config{})
 	if _, _, err := NewestGroups(t.Context(), b, theCluster, theTopic); !errors.Is(err, objectstore.ErrNotFound) {
 		t.Fatal(err)
@@ -76,7 +76,7 @@ func TestDamagedGroups(t *testing.T) {
 }
 
 // Two coordinators are delayed between reading the groups and writing them.
-func TestLateWriterOfGroups(t *testing.T) {
+func TestDelayedWriterCannotRegressGroups(t *testing.T) {
 	inv.Covers(t, "INV-G8")
 	rapid.Check(t, func(t *rapid.T) {
 		b := memstore.New(memstore.Config{})
@@ -85,13 +85,13 @@ func TestLateWriterOfGroups(t *testing.T) {
 		var write func(depth int)
 		write = func(depth int) {
 			who, mine := rapid.IntRange(0, 1).Draw(t, "who"), storage.Offset(0)
-			version, err := WriteGroups(t.Context(), b, theCluster, theTopic, last[who], func() ([]GroupPlace, error) {
+			version, err := WriteGroups(t.Context(), b, theCluster, theTopic, last[who], func() ([]GroupPosition, error) {
 				now++
 				mine = now
 				for range rapid.IntRange(0, 3-depth).Draw(t, "meanwhile") {
 					write(depth + 1)
 				}
-				return []GroupPlace{placeAt("a", mine)}, nil
+				return []GroupPosition{placeAt("a", mine)}, nil
 			})
 			if last[who] = version; errors.Is(err, storage.ErrConflict) {
 				last[who] = 0
@@ -135,7 +135,7 @@ func TestAnyNumberOfGroups(t *testing.T) {
 		if err != nil || isChunked(file) != c.chunked {
 			t.Fatalf("%+v: chunked %v, %v", c, isChunked(file), err)
 		}
-		if !slices.EqualFunc(got.Groups, want.Groups, func(a, b GroupPlace) bool {
+		if !slices.EqualFunc(got.Groups, want.Groups, func(a, b GroupPosition) bool {
 			return a.Name == b.Name && slices.Equal(a.Frontier.Positions, b.Frontier.Positions)
 		}) {
 			t.Errorf("%+v: the decoded groups differ", c)

@@ -160,7 +160,7 @@ func TestFrozen(t *testing.T) {
 	}
 }
 
-func TestEveryFlippedBitIsSeen(t *testing.T) {
+func TestDecodeDetectsEveryBitFlip(t *testing.T) {
 	file := encode(t, sampleTopic())
 	for i := range file {
 		for bit := range 8 {
@@ -234,7 +234,7 @@ func TestManySmallPartsTakeNoMemory(t *testing.T) {
 	}
 }
 
-func TestCheck(t *testing.T) {
+func TestCheckRejectsInconsistentTopics(t *testing.T) {
 	inv.Covers(t, "INV-C6")
 	low, high := storage.Slice{}.Halves()
 	for what, change := range map[string]func(*Topic){
@@ -316,7 +316,7 @@ func TestUnsetOffAndZeroStayApart(t *testing.T) {
 }
 
 // A topic at the segment limit must fit in a manifest with a wide margin.
-func TestBytesOfAnEntry(t *testing.T) {
+func TestSegmentEntrySizeIsBounded(t *testing.T) {
 	const n = 100_000
 	m := &Topic{Cluster: theCluster, UID: theTopic, Name: "t", MetaVersion: 1, State: TopicActive, InitialRanges: 1}
 	r := Range{ID: rid(0, 0), State: RangeActive, SealedEnd: n * 1000, NextSegment: n}

@@ -31,7 +31,7 @@ func (b *body) Read(p []byte) (int, error) {
 		return 0, b.err
 	}
 	if b.left == 0 {
-		b.err = b.end()
+		b.err = b.verifyAtEOF()
 		return 0, b.err
 	}
 	n, err := b.rc.Read(p[:min(int64(len(p)), b.left)])
@@ -54,7 +54,7 @@ func (b *body) Read(p []byte) (int, error) {
 	return n, err
 }
 
-func (b *body) end() error {
+func (b *body) verifyAtEOF() error {
 	if b.want.Kind == Full && b.crc != b.want.CRC32C {
 		return failf("get", b.key, ErrCorrupt, "CRC32C is %08x, but the store reports %08x", b.crc, b.want.CRC32C)
 	}

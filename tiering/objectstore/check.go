@@ -10,7 +10,7 @@ func CheckKey(op, key string) error {
 	case len(key) > MaxKey:
 		return failf(op, key[:40]+"…", ErrInvalid, "the key has %d bytes, at most %d are allowed", len(key), MaxKey)
 	}
-	if c, bad := strange(key); bad {
+	if c, bad := findInvalidChar(key); bad {
 		return failf(op, key, ErrInvalid, "%q is not allowed in a key (letters, digits and -_.=/ are)", c)
 	}
 	for el := range strings.SplitSeq(key, "/") {
@@ -26,8 +26,8 @@ func CheckKey(op, key string) error {
 	return nil
 }
 
-// strange returns the first character of s that is not allowed in a key.
-func strange(s string) (rune, bool) {
+// findInvalidChar returns the first character of s that is not allowed in a key.
+func findInvalidChar(s string) (rune, bool) {
 	for _, c := range s {
 		if (c < 'a' || c > 'z') && (c < 'A' || c > 'Z') && (c < '0' || c > '9') && !strings.ContainsRune("-_.=/", c) {
 			return c, true
@@ -99,7 +99,7 @@ func CheckList(op, prefix, after string, limit int) (int, error) {
 	if len(prefix) > MaxKey || len(after) > MaxKey {
 		return 0, failf(op, "", ErrInvalid, "prefix of %d bytes, after of %d: at most %d are allowed", len(prefix), len(after), MaxKey)
 	}
-	if c, bad := strange(prefix + after); bad {
+	if c, bad := findInvalidChar(prefix + after); bad {
 		return 0, failf(op, prefix, ErrInvalid, "%q is not allowed in a key", c)
 	}
 	if limit < 0 || limit > MaxList {

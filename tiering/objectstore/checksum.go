@@ -33,7 +33,7 @@ func ContentOf(b []byte) Content {
 // SumContent reads size bytes from off of r once and returns them as a content. An error is r's, or io.ErrUnexpectedEOF.
 func SumContent(ctx context.Context, r io.ReaderAt, off, size int64) (Content, error) {
 	c := Content{Bytes: io.NewSectionReader(r, off, size), Size: size}
-	err := c.read(ctx, func(p []byte) { c.CRC32C = crc32.Update(c.CRC32C, castagnoli, p) })
+	err := c.forEachChunk(ctx, func(p []byte) { c.CRC32C = crc32.Update(c.CRC32C, castagnoli, p) })
 	return c, err
 }
 
@@ -48,7 +48,7 @@ func (c Content) Reader() *io.SectionReader {
 // Check reads the content and returns ErrCorrupt if it does not match Size and CRC32C. also, if not nil, receives the bytes in order and must not retain them.
 func (c Content) Check(ctx context.Context, also func(p []byte)) error {
 	var sum uint32
-	err := c.read(ctx, func(p []byte) {
+	err := c.forEachChunk(ctx, func(p []byte) {
 		sum = crc32.Update(sum, castagnoli, p)
 		if also != nil {
 			also(p)
@@ -65,7 +65,7 @@ func (c Content) Check(ctx context.Context, also func(p []byte)) error {
 	return nil
 }
 
-func (c Content) read(ctx context.Context, use func(p []byte)) error {
+func (c Content) forEachChunk(ctx context.Context, use func(p []byte)) error {
 	r, left := c.Reader(), c.Size
 	buf := make([]byte, min(sumBuffer, max(c.Size, 1)))
 	for left > 0 {
@@ -164,42 +164,42 @@ func WantParts(parts []Part) (Want, error) {
 type verdict uint8
 
 const (
-	same verdict = iota + 1
-	other
-	silent // size agrees and there is no checksum to compare
+	match verdict = iota + 1
+	mismatch
+	inconclusive // size agrees and there is no checksum to compare
 )
 
-func (w Want) judge(size int64, sum Checksum) verdict {
+func (w Want) compare(size int64, sum Checksum) verdict {
 	if size != w.Size {
-		return other
+		return mismatch
 	}
 	switch {
 	case sum.Kind == Full && sum.CRC32C == w.CRC32C:
-		return same
+		return match
 	case sum.Kind == Full:
-		return other
+		return mismatch
 	case sum.Kind == Composite && len(w.Parts) > 0:
-		if c := composite(w.Parts); sum.CRC32C == c.CRC32C && (sum.Parts == 0 || sum.Parts == c.Parts) {
-			return same
+		if c := compositeSum(w.Parts); sum.CRC32C == c.CRC32C && (sum.Parts == 0 || sum.Parts == c.Parts) {
+			return match
 		}
-		return other
+		return mismatch
 	}
-	return silent
+	return inconclusive
 }
 
 // Confirms reports whether the store's size and checksum prove that the object matches w. It returns ErrCorrupt on a mismatch, and false with no error if the object must be read back.
 func (w Want) Confirms(op, key string, size int64, sum Checksum) (bool, error) {
-	switch w.judge(size, sum) {
-	case same:
+	switch w.compare(size, sum) {
+	case match:
 		return true, nil
-	case silent:
+	case inconclusive:
 		return false, nil
 	}
 	return false, failf(op, key, ErrCorrupt, "the store has %d bytes with checksum %q, expected %d with %q", size, sum, w.Size, FullSum(w.CRC32C))
 }
 
-// composite computes the checksum of a multipart object.
-func composite(parts []Part) Checksum {
+// compositeSum computes the checksum of a multipart object.
+func compositeSum(parts []Part) Checksum {
 	var sum uint32
 	for _, p := range parts {
 		sum = crc32.Update(sum, castagnoli, binary.BigEndian.AppendUint32(nil, p.Sum.CRC32C))
@@ -215,19 +215,19 @@ func Combine(a, b uint32, bytes int64) uint32 {
 	for i := 1; i < 32; i++ {
 		odd[i] = 1 << (i - 1)
 	}
-	square(&even, &odd) // two
-	square(&odd, &even) // four
+	matrixSquare(&even, &odd) // two
+	matrixSquare(&odd, &even) // four
 	for n := bytes; n > 0; n >>= 1 {
-		square(&even, &odd)
+		matrixSquare(&even, &odd)
 		if n&1 == 1 {
-			a = apply(&even, a)
+			a = matrixTimes(&even, a)
 		}
 		odd = even
 	}
 	return a ^ b
 }
 
-func apply(m *[32]uint32, v uint32) (sum uint32) {
+func matrixTimes(m *[32]uint32, v uint32) (sum uint32) {
 	for i := 0; v != 0; i, v = i+1, v>>1 {
 		if v&1 == 1 {
 			sum ^= m[i]
@@ -236,8 +236,8 @@ func apply(m *[32]uint32, v uint32) (sum uint32) {
 	return sum
 }
 
-func square(dst, m *[32]uint32) {
+func matrixSquare(dst, m *[32]uint32) {
 	for i := range m {
-		dst[i] = apply(m, m[i])
+		dst[i] = matrixTimes(m, m[i])
 	}
 }

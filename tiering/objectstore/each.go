@@ -5,8 +5,8 @@ import (
 	"errors"
 )
 
-// errNoWayOn means that a truncated listing offers no way to get the next page.
-var errNoWayOn = errors.New("the listing is truncated but does not advance")
+// errPaginationStuck means that a truncated listing offers no way to get the next page.
+var errPaginationStuck = errors.New("the listing is truncated but does not advance")
 
 // Each calls fn for every object with the prefix, in key order, until fn fails. Like List, it may be stale.
 func Each(ctx context.Context, b Bucket, prefix string, fn func(Info) error) error {
@@ -31,7 +31,7 @@ func EachAfter(ctx context.Context, b Bucket, prefix, after string, fn func(Info
 			return nil
 		}
 		if after <= from {
-			return Fail("list", prefix, ErrUnavailable, errNoWayOn)
+			return Fail("list", prefix, ErrUnavailable, errPaginationStuck)
 		}
 	}
 }
@@ -54,7 +54,7 @@ func EachUpload(ctx context.Context, b Bucket, prefix string, fn func(UploadInfo
 			return nil
 		}
 		if after <= from {
-			return Fail("list uploads", prefix, ErrUnavailable, errNoWayOn)
+			return Fail("list uploads", prefix, ErrUnavailable, errPaginationStuck)
 		}
 	}
 }

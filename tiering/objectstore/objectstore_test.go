@@ -131,7 +131,7 @@ func TestWithin(t *testing.T) {
 }
 
 // All checks must also agree on which keys are valid.
-func TestKeys(t *testing.T) {
+func TestValidKeysAreSafePaths(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		key := rapid.StringOfN(rapid.RuneFrom([]rune("ab/.-_= \x00ä%\\")), 0, 12, -1).Draw(t, "key")
 		if objectstore.CheckKey("put", key) != nil {
@@ -152,7 +152,7 @@ func TestKeys(t *testing.T) {
 }
 
 // This holds for any sequence of reads and seeks.
-func TestSender(t *testing.T) {
+func TestSenderWithholdsCorruptTail(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		data := rapid.SliceOfN(rapid.Byte(), 1, 300).Draw(t, "data")
 		c := objectstore.ContentOf(data)
@@ -205,13 +205,13 @@ func TestSender(t *testing.T) {
 	short := objectstore.ContentOf([]byte("short"))
 	short.Size = 6
 	s := objectstore.NewSender(short)
-	if _, err := io.ReadAll(s); !errors.Is(err, objectstore.ErrCorrupt) || !errors.Is(s.Blame("put", "o", err), objectstore.ErrCorrupt) {
+	if _, err := io.ReadAll(s); !errors.Is(err, objectstore.ErrCorrupt) || !errors.Is(s.AttributeError("put", "o", err), objectstore.ErrCorrupt) {
 		t.Errorf("short content: %v", err)
 	}
 	broken := errors.New("disk")
 	s = objectstore.NewSender(objectstore.Content{Bytes: iotestReaderAt{broken}, Size: 5})
 	_, _ = io.ReadAll(s)
-	if err := s.Blame("put", "o", io.ErrClosedPipe); !errors.Is(err, broken) || !errors.Is(err, objectstore.ErrInvalid) {
+	if err := s.AttributeError("put", "o", io.ErrClosedPipe); !errors.Is(err, broken) || !errors.Is(err, objectstore.ErrInvalid) {
 		t.Errorf("unreadable content: %v", err)
 	}
 }
@@ -220,7 +220,7 @@ type iotestReaderAt struct{ err error }
 
 func (r iotestReaderAt) ReadAt([]byte, int64) (int, error) { return 0, r.err }
 
-func TestBody(t *testing.T) {
+func TestBodyDetectsTruncationAndCorruption(t *testing.T) {
 	data := []byte("some bytes of an object")
 	n := int64(len(data))
 	info := objectstore.Info{Key: "o", Size: n, Sum: objectstore.FullSum(crcOf(data))}
@@ -257,7 +257,7 @@ func TestBody(t *testing.T) {
 	}
 }
 
-func TestErrors(t *testing.T) {
+func TestErrorHasKindCauseAndResponse(t *testing.T) {
 	cause := errors.New("cause")
 	err := error(&objectstore.Error{Op: "put", Key: "k", Kind: objectstore.ErrThrottled, Status: 503, Code: "SlowDown", RequestID: "R", Attempts: 5, Err: cause})
 	if !errors.Is(err, objectstore.ErrThrottled) || !errors.Is(err, cause) || errors.Is(err, objectstore.ErrNotFound) {
@@ -336,7 +336,7 @@ type zeros struct{}
 func (zeros) ReadAt(p []byte, _ int64) (int, error) { clear(p); return len(p), nil }
 
 // Restarts are limited, and no abandoned upload remains.
-func TestSendBeginsAnew(t *testing.T) {
+func TestSendRestartsAfterConflict(t *testing.T) {
 	c, err := objectstore.SumContent(t.Context(), zeros{}, 0, objectstore.MaxPut+1)
 	if err != nil {
 		t.Fatal(err)

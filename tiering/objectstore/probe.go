@@ -41,11 +41,11 @@ func PutDamaged(ctx context.Context, b Bucket, key string) error {
 	return err
 }
 
-func (u *under) Rules(ctx context.Context, prefix string) (Rules, error) {
+func (u *prefixBucket) Rules(ctx context.Context, prefix string) (Rules, error) {
 	r, err := RulesOf(ctx, u.b, u.prefix+prefix)
-	return r, u.plain(err)
+	return r, u.trimError(err)
 }
 
-func (u *under) PutDamaged(ctx context.Context, key string) error {
-	return u.plain(PutDamaged(ctx, u.b, u.full(key)))
+func (u *prefixBucket) PutDamaged(ctx context.Context, key string) error {
+	return u.trimError(PutDamaged(ctx, u.b, u.fullKey(key)))
 }

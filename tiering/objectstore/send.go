@@ -21,11 +21,11 @@ type SendOptions struct {
 func Send(ctx context.Context, b Bucket, key string, c Content, opts SendOptions) (Info, error) {
 	if c.Size <= MaxPut {
 		_, err := b.Put(ctx, key, c, opts.PutOptions)
-		return settleUnknown(ctx, b, key, WantContent(c), err)
+		return resolvePut(ctx, b, key, WantContent(c), err)
 	}
 	for conflicts := 0; ; conflicts++ {
 		info, up, err := sendUpload(ctx, b, key, c, opts)
-		again := conflict(err) && conflicts < maxConflicts
+		again := isCompleteConflict(err) && conflicts < maxConflicts
 		if up != nil && err != nil && ctx.Err() == nil {
 			if aerr := up.Abort(ctx); aerr != nil {
 				return info, errors.Join(err, aerr)
@@ -40,7 +40,7 @@ func Send(ctx context.Context, b Bucket, key string, c Content, opts SendOptions
 // maxConflicts limits the restarts of a multipart upload after conflicts.
 const maxConflicts = 3
 
-func conflict(err error) bool {
+func isCompleteConflict(err error) bool {
 	e, ok := errors.AsType[*Error](err)
 	return ok && e.Op == "complete" && e.Status == 409
 }
@@ -64,25 +64,25 @@ func sendUpload(ctx context.Context, b Bucket, key string, c Content, opts SendO
 		return Info{}, up, err
 	}
 	_, err = up.Complete(ctx, parts, opts.PutOptions)
-	info, err := settleUnknown(ctx, b, key, want, err)
+	info, err := resolvePut(ctx, b, key, want, err)
 	return info, up, err
 }
 
-// settleUnknown verifies the object after a put that succeeded or had an unknown outcome.
-func settleUnknown(ctx context.Context, b Bucket, key string, want Want, put error) (Info, error) {
+// resolvePut verifies the object after a put that succeeded or had an unknown outcome.
+func resolvePut(ctx context.Context, b Bucket, key string, want Want, put error) (Info, error) {
 	if put != nil && (!Unknown(put) || ctx.Err() != nil) {
 		return Info{}, put
 	}
-	info, err := settleStored(ctx, b, key, want)
+	info, err := verifyAcknowledged(ctx, b, key, want)
 	if put != nil && err != nil {
 		return Info{}, put // the outcome is still unknown
 	}
 	return info, err
 }
 
-// settleStored is Verify after a put. It maps ErrNotFound to ErrUnavailable, because the object may not be visible yet.
-func settleStored(ctx context.Context, b Bucket, key string, want Want) (Info, error) {
-	info, err := Settle(ctx, b, key, want)
+// verifyAcknowledged is Verify after a put. It maps ErrNotFound to ErrUnavailable, because the object may not be visible yet.
+func verifyAcknowledged(ctx context.Context, b Bucket, key string, want Want) (Info, error) {
+	info, err := Verify(ctx, b, key, want)
 	if errors.Is(err, ErrNotFound) {
 		err = failf("put", key, ErrUnavailable, "the store accepted the object, but it is not visible yet: %s", err)
 	}
@@ -95,7 +95,7 @@ func Confirm(ctx context.Context, b Bucket, op string, want Want, info Info) (In
 	if err != nil || ok {
 		return info, err
 	}
-	_, err = settleStored(ctx, b, info.Key, want)
+	_, err = verifyAcknowledged(ctx, b, info.Key, want)
 	return info, err
 }
 
@@ -125,8 +125,8 @@ func sendParts(ctx context.Context, up Upload, c Content, size int64) ([]Part, e
 	return parts, nil
 }
 
-// Settle returns nil if the object at key matches want, using HEAD or, without a checksum, a full read. ErrNotFound and ErrCorrupt are definite; other errors are inconclusive.
-func Settle(ctx context.Context, b Bucket, key string, want Want) (Info, error) {
+// Verify returns nil if the object at key matches want, using HEAD or, without a checksum, a full read. ErrNotFound and ErrCorrupt are definite; other errors are inconclusive.
+func Verify(ctx context.Context, b Bucket, key string, want Want) (Info, error) {
 	info, err := b.Head(ctx, key)
 	if err != nil {
 		return Info{}, err
@@ -160,8 +160,8 @@ func ReadBack(ctx context.Context, b Bucket, key string, want Want) (err error) 
 
 type onlyWriter struct{ io.Writer }
 
-// Erase deletes keys and confirms each deletion with a HEAD request. The result for a key that still exists is ErrStillThere.
-func Erase(ctx context.Context, b Bucket, keys []string) []error {
+// DeleteAndVerify deletes keys and confirms each deletion with a HEAD request. The result for a key that still exists is ErrStillThere.
+func DeleteAndVerify(ctx context.Context, b Bucket, keys []string) []error {
 	errs := b.Delete(ctx, keys)
 	for i, key := range keys {
 		if errs[i] != nil {

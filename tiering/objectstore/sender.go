@@ -72,8 +72,8 @@ func (s *Sender) Seek(off int64, whence int) (int64, error) {
 	return off, nil
 }
 
-// Blame returns the content's error if it caused a failed request, and err otherwise.
-func (s *Sender) Blame(op, key string, err error) error {
+// AttributeError returns the content's error if it caused a failed request, and err otherwise.
+func (s *Sender) AttributeError(op, key string, err error) error {
 	switch {
 	case err == nil || s.err == nil:
 		return err

@@ -506,7 +506,7 @@ func (s *Service) joinCluster(ctx context.Context, v Decision) (out Outcome, why
 			continue
 		}
 		if res.GetRefused() != "" {
-			return out, "", fmt.Errorf("cluster %s refuses this broker: %.300s: %w", v.Cluster, res.GetRefused(), storage.ErrFolderRefused)
+			return out, "", fmt.Errorf("cluster %s refuses this broker: %.300s: %w", v.Cluster, res.GetRefused(), storage.ErrDataDirRefused)
 		}
 		if c, ok := clusterOf(res.GetClusterId()); !ok || c != v.Cluster {
 			why = fmt.Sprintf("%s was of cluster %s and is of another now", address, v.Cluster)

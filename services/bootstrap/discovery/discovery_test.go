@@ -265,11 +265,11 @@ func (d *deniesOnce) Admit(context.Context, Applicant) (Admission, error) {
 func TestRefusedForGood(t *testing.T) {
 	at := addresses(t, 2)
 	seed := newPeer(t, 1, Config{RPC: at[0]}, &memMarker{cluster: storage.ClusterID{7}})
-	for _, cause := range []error{storage.ErrFolderRefused, storage.ErrNewerFormat, storage.ErrInvalid} {
+	for _, cause := range []error{storage.ErrDataDirRefused, storage.ErrNewerFormat, storage.ErrInvalid} {
 		seed.SetAdmitter(&members{fail: fmt.Errorf("broker 2 was removed: %w", cause)})
 		p := newPeer(t, 2, Config{RPC: at[1], Seeds: at[:1]}, &memMarker{})
 		got := <-p.settle(within(t, 10*time.Second))
-		if !errors.Is(got.err, storage.ErrFolderRefused) || !strings.Contains(got.err.Error(), "broker 2 was removed") || !p.marker.Cluster().IsZero() {
+		if !errors.Is(got.err, storage.ErrDataDirRefused) || !strings.Contains(got.err.Error(), "broker 2 was removed") || !p.marker.Cluster().IsZero() {
 			t.Fatalf("%v: %+v", cause, got)
 		}
 		p.stop()

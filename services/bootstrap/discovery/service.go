@@ -72,7 +72,7 @@ func (s *Service) Join(ctx context.Context, req *intrav1.JoinRequest) (*intrav1.
 	}
 	admitted, err := admitter.Admit(ctx, n)
 	switch {
-	case errors.Is(err, storage.ErrFolderRefused), errors.Is(err, storage.ErrNewerFormat), errors.Is(err, storage.ErrInvalid):
+	case errors.Is(err, storage.ErrDataDirRefused), errors.Is(err, storage.ErrNewerFormat), errors.Is(err, storage.ErrInvalid):
 		s.log.WarnContext(ctx, "a broker is refused", "broker", n.Broker.String(), "rpc", n.RPC, "error", err)
 		return &intrav1.JoinResponse{Refused: err.Error()}, nil
 	case err != nil:

@@ -54,7 +54,7 @@ func Open(path string, folder vfs.FS, log *slog.Logger) (*Room, error) {
 		return nil, fmt.Errorf("look at the spare file: %w", err)
 	}
 	r := &Room{path: path, spare: datadir.Spare{FS: folder, Name: "SPARE", Bytes: Bytes}, log: log, stuck: make(chan struct{})}
-	if r.left, err = r.spare.Left(); err != nil {
+	if r.left, err = r.spare.Remaining(); err != nil {
 		return nil, err
 	}
 	r.short = r.left > 0 && r.left < Bytes
@@ -119,7 +119,7 @@ func (r *Room) give() {
 	if r.left > 0 {
 		defer r.mu.Unlock()
 		r.left = max(0, r.left-piece)
-		if err := r.spare.Cut(r.left); err != nil {
+		if err := r.spare.Shrink(r.left); err != nil {
 			r.log.Warn("the spare file gives nothing up", "error", err)
 		}
 		return

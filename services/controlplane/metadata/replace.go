@@ -93,7 +93,7 @@ func successorSlices(old []*Range) (into []storage.Slice, detail string) {
 		low, high := old[0].Slice.Halves()
 		return []storage.Slice{low, high}, ""
 	}
-	whole, halves := old[0].Slice.With(old[1].Slice)
+	whole, halves := old[0].Slice.MergeWith(old[1].Slice)
 	if !halves || old[0].Slice.First() > old[1].Slice.First() || old[0].ID.Timeline != old[1].ID.Timeline {
 		return nil, "the ranges are not the two halves of one, in their order"
 	}

@@ -55,7 +55,7 @@ func InspectFolder(dir string, id Identity, understood storage.Level) (fresh boo
 	}
 	if got := string(b); got != id.line() {
 		return false, fmt.Errorf("%s belongs to %.80q, this is %q: %w", dir, strings.TrimSpace(got), strings.TrimSpace(id.line()),
-			storage.ErrFolderRefused)
+			storage.ErrDataDirRefused)
 	}
 	return false, nil
 }
@@ -77,7 +77,7 @@ func LockFolder(dir string) (io.Closer, error) {
 	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
 		_ = f.Close()
 		if errors.Is(err, unix.EWOULDBLOCK) {
-			return nil, fmt.Errorf("%s is in use by another process: %w", dir, storage.ErrFolderRefused)
+			return nil, fmt.Errorf("%s is in use by another process: %w", dir, storage.ErrDataDirRefused)
 		}
 		return nil, fmt.Errorf("lock the raft folder: %w", err)
 	}
@@ -233,9 +233,9 @@ func adoptHostname(dir string, id Identity) error {
 	switch {
 	case taken:
 		return fmt.Errorf("%s holds a folder %q that is not the broker's, under the name that it needs: move that folder, or name another one in raft_dir: %w", dir, hostname,
-			storage.ErrFolderRefused)
+			storage.ErrDataDirRefused)
 	case len(old) > 1:
-		return fmt.Errorf("%s holds the directories %v where one belongs: %w", dir, old, storage.ErrFolderRefused)
+		return fmt.Errorf("%s holds the directories %v where one belongs: %w", dir, old, storage.ErrDataDirRefused)
 	case len(old) == 1 && old[0] != hostname:
 		if err := os.Rename(filepath.Join(dir, old[0]), filepath.Join(dir, hostname)); err != nil {
 			return fmt.Errorf("adopt the raft folder: %w", err)

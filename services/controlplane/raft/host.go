@@ -147,12 +147,12 @@ func (h *Host) listen(ctx context.Context, deps Deps, ev Events) error {
 func newNodeHost(c config.NodeHostConfig) (nh *dragonboat.NodeHost, err error) {
 	defer func() {
 		if r := recover(); r != nil {
-			err = fmt.Errorf("the raft folder is damaged (%v): %w", r, storage.ErrFolderRefused)
+			err = fmt.Errorf("the raft folder is damaged (%v): %w", r, storage.ErrDataDirRefused)
 		}
 	}()
 	nh, err = dragonboat.NewNodeHost(c)
 	if nh == nil && err == nil {
-		err = fmt.Errorf("the raft folder is damaged: %w", storage.ErrFolderRefused)
+		err = fmt.Errorf("the raft folder is damaged: %w", storage.ErrDataDirRefused)
 	}
 	return nh, err
 }
@@ -162,11 +162,11 @@ func hostError(err error, dir string) error {
 	text := err.Error()
 	switch {
 	case strings.Contains(text, "failed to lock data directory"):
-		return fmt.Errorf("%s is in use by another process: %w", dir, storage.ErrFolderRefused)
+		return fmt.Errorf("%s is in use by another process: %w", dir, storage.ErrDataDirRefused)
 	case strings.Contains(text, "NodeHostID"), strings.Contains(text, "deployment"):
-		return fmt.Errorf("%s belongs to another broker or cluster (%s): %w", dir, text, storage.ErrFolderRefused)
+		return fmt.Errorf("%s belongs to another broker or cluster (%s): %w", dir, text, storage.ErrDataDirRefused)
 	}
-	return fmt.Errorf("open the raft folder %s: %w: %w", dir, storage.ErrFolderRefused, err)
+	return fmt.Errorf("open the raft folder %s: %w: %w", dir, storage.ErrDataDirRefused, err)
 }
 
 func (h *Host) nodeHostConfig(port *rafttransport.Port, deps Deps, ev Events) config.NodeHostConfig {
@@ -250,7 +250,7 @@ func (h *Host) Start(shard uint64, mayFound, alone bool, machine sm.CreateConcur
 		case mayFound && !joined:
 			members = map[uint64]dragonboat.Target{replica: nodeHostID(h.id.Broker)}
 		default:
-			return fmt.Errorf("%s has lost this broker's replica: %w", h.cfg.Dir, storage.ErrFolderRefused)
+			return fmt.Errorf("%s has lost this broker's replica: %w", h.cfg.Dir, storage.ErrDataDirRefused)
 		}
 	}
 	// A replica that joined is told on each start that it does not vote; its own log then says whether it was promoted since. One

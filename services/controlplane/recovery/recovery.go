@@ -81,7 +81,7 @@ func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report,
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }()
 	if fresh, err := raft.InspectFolder(cfg.Dir, cfg.ID, deps.Level); err != nil || fresh {
-		return out, fmt.Errorf("recover: %s holds no metadata of this broker: %w", cfg.Dir, errors.Join(err, storage.ErrFolderRefused))
+		return out, fmt.Errorf("recover: %s holds no metadata of this broker: %w", cfg.Dir, errors.Join(err, storage.ErrDataDirRefused))
 	}
 	dir, err := filepath.Abs(cfg.Dir)
 	if err != nil {

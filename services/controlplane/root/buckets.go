@@ -13,7 +13,7 @@ func (s *State) claimBucket(c *ClaimBucket) (*State, Result) {
 	}
 	i, there := s.bucketIndex(c.URL)
 	switch last := s.Claim(c.URL); {
-	case c.URL == "" || len(c.URL) > s.rules().maxURL || c.Next.Epoch <= c.Last.Epoch && c.Next != c.Last.Stands():
+	case c.URL == "" || len(c.URL) > s.rules().maxURL || c.Next.Epoch <= c.Last.Epoch && c.Next != c.Last.Confirmed():
 		return s, Result{Outcome: OutcomeInvalid, Detail: "malformed claim"}
 	case there && s.Buckets[i].MovedTo != "":
 		return s, Result{Outcome: OutcomeConflict, Detail: "the bucket lies elsewhere now"}

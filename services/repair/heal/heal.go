@@ -62,7 +62,7 @@ func Recorded(seg *metadata.Segment) rangelog.Recorded {
 
 // CheckCopy reads the own copy of a sealed segment whole and compares it with the record. See rangelog.Store.CheckCopy.
 func (c *Copies) CheckCopy(seg *metadata.Segment, pace func(n int) error) error {
-	return c.deps.Store.CheckCopy(seg.ID, Recorded(seg), pace)
+	return c.deps.Store.VerifyReplica(seg.ID, Recorded(seg), pace)
 }
 
 // A repair that reads the bucket gets objectTimeout, plus the time that the
@@ -77,7 +77,7 @@ const (
 // gone (INV-R5): then the error is storage.ErrUnavailable, and nothing has changed.
 func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 	want := Recorded(seg)
-	if _, err := c.deps.Store.RebuildIndex(seg.ID); err == nil && c.deps.Store.CheckCopy(seg.ID, want, nil) == nil {
+	if _, err := c.deps.Store.RebuildIndex(seg.ID); err == nil && c.deps.Store.VerifyReplica(seg.ID, want, nil) == nil {
 		return nil
 	}
 	if seg.Loss() != nil && c.deps.Store.InstallOwn(ctx, seg.ID, want) == nil {

@@ -41,22 +41,22 @@ type Deps struct {
 
 // Service audits the objects assigned to this broker.
 type Service struct {
-	every   time.Duration
-	deps    Deps
-	log     *slog.Logger
-	topics  *topics.View
-	buckets *buckets.Buckets
-	misses  misses
-	rotten  chan storage.SegmentID
-	proofs  proofs
+	every    time.Duration
+	deps     Deps
+	log      *slog.Logger
+	topics   *topics.View
+	buckets  *buckets.Buckets
+	missing  missingQueue
+	rewrites chan storage.SegmentID
+	findings findings
 }
 
 // New returns a service that scrubs at the given interval. It does no I/O.
 func New(every time.Duration, deps Deps) *Service {
 	return &Service{
-		every: every, deps: deps, log: deps.Logger, topics: deps.Topics, buckets: deps.Buckets, rotten: make(chan storage.SegmentID, renewMost),
-		proofs: proofs{recent: map[string]proof{}, rotten: map[storage.SegmentID]uint32{}, gone: map[storage.SegmentID]uint32{}},
-		misses: misses{ids: make(chan storage.SegmentID, missMost), tried: map[storage.SegmentID]time.Time{}},
+		every: every, deps: deps, log: deps.Logger, topics: deps.Topics, buckets: deps.Buckets, rewrites: make(chan storage.SegmentID, rewriteQueueSize),
+		findings: findings{recent: map[string]verifyResult{}, corrupt: map[storage.SegmentID]uint32{}, missing: map[storage.SegmentID]uint32{}},
+		missing:  missingQueue{ids: make(chan storage.SegmentID, missingQueueSize), tried: map[storage.SegmentID]time.Time{}},
 	}
 }
 
@@ -64,8 +64,8 @@ func New(every time.Duration, deps Deps) *Service {
 func (s *Service) Run(ctx context.Context) {
 	var loops sync.WaitGroup
 	loops.Go(func() { s.scrubLoop(ctx) })
-	loops.Go(func() { s.readLoop(ctx) })
-	loops.Go(func() { s.renewLoop(ctx) })
-	loops.Go(func() { s.missLoop(ctx) })
+	loops.Go(func() { s.deepScrubLoop(ctx) })
+	loops.Go(func() { s.rewriteLoop(ctx) })
+	loops.Go(func() { s.repairMissingLoop(ctx) })
 	loops.Wait()
 }

@@ -18,13 +18,13 @@ import (
 const (
 	// scrubPause is the delay between objects.
 	scrubPause = 100 * time.Millisecond
-	// firstScrub shortens the interval before the first scrub, because a broker may restart daily.
-	firstScrub = 24 * 12
+	// firstScrubDivisor shortens the interval before the first scrub, because a broker may restart daily.
+	firstScrubDivisor = 24 * 12
 )
 
 // scrubLoop periodically reads every object's footer. That one request also checks existence and size, which detects manual deletions and lifecycle rules.
 func (s *Service) scrubLoop(ctx context.Context) {
-	for next := s.every / firstScrub; ; next = s.every {
+	for next := s.every / firstScrubDivisor; ; next = s.every {
 		if pause.For(ctx, next) != nil {
 			return
 		}
@@ -34,19 +34,19 @@ func (s *Service) scrubLoop(ctx context.Context) {
 
 // Scrub checks each object assigned to this broker once.
 func (s *Service) Scrub(ctx context.Context) {
-	for _, seg := range s.lookedAfter() {
-		s.present(ctx, seg)
+	for _, seg := range s.assignedSegments() {
+		s.scrubObject(ctx, seg)
 		if pause.For(ctx, scrubPause) != nil {
 			return
 		}
 	}
 }
 
-// lookedAfter returns the segments that this broker audits. The list starts at a random index, so that interrupted rounds do not always skip the same objects.
-func (s *Service) lookedAfter() (out []*metadata.Segment) {
+// assignedSegments returns the segments that this broker audits. The list starts at a random index, so that interrupted rounds do not always skip the same objects.
+func (s *Service) assignedSegments() (out []*metadata.Segment) {
 	for t := range s.topics.All() {
-		for seg := range topics.Closed(t) {
-			if seg.Object != nil && seg.DeleteTime() == 0 && s.looker(seg) == s.topics.Self {
+		for seg := range topics.SealedSegments(t) {
+			if seg.Object != nil && seg.DeleteTime() == 0 && s.auditorOf(seg) == s.topics.Self {
 				out = append(out, seg)
 			}
 		}
@@ -58,64 +58,64 @@ func (s *Service) lookedAfter() (out []*metadata.Segment) {
 	return slices.Concat(out[first:], out[:first])
 }
 
-// looker returns the broker that audits an object: its first live replica or, without replicas, the topic's coordinator. It returns 0 if that broker is down.
-func (s *Service) looker(seg *metadata.Segment) storage.BrokerID {
+// auditorOf returns the broker that audits an object: its first live replica or, without replicas, the topic's coordinator. It returns 0 if that broker is down.
+func (s *Service) auditorOf(seg *metadata.Segment) storage.BrokerID {
 	if len(seg.Replicas) > 0 {
-		return s.topics.Holder(seg)
+		return s.topics.FirstLiveReplica(seg)
 	}
 	b, _ := s.topics.CoordinatorOf(seg.ID.Range.Topic)
 	return b
 }
 
-// present checks one object, and repairs or reports it if it is missing or corrupt. It ignores an unreachable store.
-func (s *Service) present(ctx context.Context, seg *metadata.Segment) {
-	b, err := s.buckets.Of(ctx, seg)
+// scrubObject checks one object, and repairs or reports it if it is missing or corrupt. It ignores an unreachable store.
+func (s *Service) scrubObject(ctx context.Context, seg *metadata.Segment) {
+	b, err := s.buckets.ForSegment(ctx, seg)
 	if err == nil {
 		err = b.Cold.Check(ctx, s.buckets.Object(seg))
 	}
 	if err == nil {
-		s.proofs.miss(seg, false)
+		s.findings.setMissing(seg, false)
 		return
 	}
-	if now := s.stored(seg.ID); now == nil || now.Object != seg.Object {
+	if now := s.lookupTiered(seg.ID); now == nil || now.Object != seg.Object {
 		return // the metadata has changed
 	}
 	switch {
 	case errors.Is(err, coldread.ErrGone):
-		if err := s.replace(ctx, seg.ID); err != nil && ctx.Err() == nil {
+		if err := s.repairMissing(ctx, seg.ID); err != nil && ctx.Err() == nil {
 			s.log.WarnContext(ctx, "failed to repair a missing object", "segment", seg.ID.String(), "error", err)
 		}
 	case errors.Is(err, storage.ErrCorrupt):
-		s.proofs.miss(seg, true)
+		s.findings.setMissing(seg, true)
 		s.log.ErrorContext(ctx, "an object does not match the metadata", "segment", seg.ID.String(), "bucket", seg.Object.Bucket, "object", s.buckets.Key(seg), "copies", len(seg.Replicas), "error", err)
-		s.giveUpObject(ctx, seg)
+		s.requestReupload(ctx, seg)
 	}
 }
 
 const (
 	// A deep scrub runs once per scrubsPerDeepScrub intervals, at deepScrubRate bytes per second.
-	readRounds = 7
-	readSpeed  = 16 << 20
+	scrubsPerDeepScrub = 7
+	deepScrubRate      = 16 << 20
 )
 
-// readLoop slowly reads whole objects in stores without checksums, such as a plain disk, where nothing else detects bit rot. The first round starts early, because a broker may restart more often than the interval.
-func (s *Service) readLoop(ctx context.Context) {
-	for next := s.every / 24; ; next = readRounds * s.every {
+// deepScrubLoop slowly reads whole objects in stores without checksums, such as a plain disk, where nothing else detects bit rot. The first round starts early, because a broker may restart more often than the interval.
+func (s *Service) deepScrubLoop(ctx context.Context) {
+	for next := s.every / 24; ; next = scrubsPerDeepScrub * s.every {
 		if pause.For(ctx, next) != nil {
 			return
 		}
-		s.readAll(ctx)
+		s.deepScrub(ctx)
 	}
 }
 
-// readAll fully verifies each assigned object that has no store checksum.
-func (s *Service) readAll(ctx context.Context) {
+// deepScrub fully verifies each assigned object that has no store checksum.
+func (s *Service) deepScrub(ctx context.Context) {
 	summed := map[string]bool{} // buckets whose stores keep checksums
-	for _, seg := range s.lookedAfter() {
-		if now := s.stored(seg.ID); now == nil || now.Object != seg.Object || summed[seg.Object.Bucket] {
+	for _, seg := range s.assignedSegments() {
+		if now := s.lookupTiered(seg.ID); now == nil || now.Object != seg.Object || summed[seg.Object.Bucket] {
 			continue // the metadata has changed, or the store has checksums
 		}
-		b, err := s.buckets.Of(ctx, seg)
+		b, err := s.buckets.ForSegment(ctx, seg)
 		if err != nil {
 			continue
 		}
@@ -124,10 +124,10 @@ func (s *Service) readAll(ctx context.Context) {
 			summed[seg.Object.Bucket] = err == nil
 			continue // Scrub handles missing objects
 		}
-		if err := s.proved(ctx, b, seg); err != nil {
+		if err := s.verifyFullyCached(ctx, b, seg); err != nil {
 			s.log.DebugContext(ctx, "full verification of an object failed", "segment", seg.ID.String(), "error", err)
 		}
-		if pause.For(ctx, time.Duration(float64(seg.Object.Bytes)/readSpeed*float64(time.Second))) != nil {
+		if pause.For(ctx, time.Duration(float64(seg.Object.Bytes)/deepScrubRate*float64(time.Second))) != nil {
 			return
 		}
 	}

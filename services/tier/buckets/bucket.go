@@ -22,15 +22,15 @@ type Bucket struct {
 	URL  string // current location
 	Cold *coldread.Reader
 	// Separate backoffs for uploads and cluster manifests, for verification before eviction, and for manifests of topics that moved to another bucket.
-	Writes, Looks, Left pause.Breaker
+	Writes, Verifies, FormerTopics pause.Breaker
 	// Reads holds the last read error. Reads never back off.
 	Reads pause.Breaker
-	// Explained are the ranges known to be in a manifest in this bucket.
-	Explained Explained
+	// ManifestRanges are the ranges known to be in a manifest in this bucket.
+	ManifestRanges RangeSet
 
-	opened  Opened
-	silence pause.Breaker
-	asked   atomic.Int64 // start of the directory check in progress, or 0
+	opened          Opened
+	failFastBackoff pause.Breaker
+	probeStarted    atomic.Int64 // start of the directory check in progress, or 0
 }
 
 // close cancels reads, waits for them, and closes the bucket.
@@ -43,36 +43,36 @@ func (b *Bucket) close(log *slog.Logger) {
 	}
 }
 
-// Hangs reports whether a check of the bucket's directory has exceeded hangTimeout.
-func (b *Bucket) Hangs(now time.Time) bool {
-	at := b.asked.Load()
-	return at != 0 && now.Sub(time.Unix(0, at)) >= answerMost
+// IsHung reports whether a check of the bucket's directory has exceeded hangTimeout.
+func (b *Bucket) IsHung(now time.Time) bool {
+	at := b.probeStarted.Load()
+	return at != 0 && now.Sub(time.Unix(0, at)) >= hangTimeout
 }
 
-// moved reports whether the bucket's directory was moved or mounted over. Only one check runs at a time, because each hung call pins a thread.
-func (b *Bucket) moved(now time.Time) bool {
+// directoryMoved reports whether the bucket's directory was moved or mounted over. Only one check runs at a time, because each hung call pins a thread.
+func (b *Bucket) directoryMoved(now time.Time) bool {
 	m, ok := b.opened.(interface{ Moved() bool })
-	if !ok || !b.asked.CompareAndSwap(0, now.UnixNano()) {
+	if !ok || !b.probeStarted.CompareAndSwap(0, now.UnixNano()) {
 		return false
 	}
-	defer b.asked.Store(0)
+	defer b.probeStarted.Store(0)
 	return m.Moved()
 }
 
-// Explained caches the ranges that a bucket's manifests include. Ranges are never removed from a topic, so later manifests include them too.
-type Explained struct {
+// RangeSet caches the ranges that a bucket's manifests include. Ranges are never removed from a topic, so later manifests include them too.
+type RangeSet struct {
 	mu     sync.Mutex
 	ranges map[storage.RangeID]struct{}
 }
 
-// maxExplained bounds the cache. A miss costs one manifest write.
-const maxExplained = 1 << 16
+// maxRangeSetSize bounds the cache. A miss costs one manifest write.
+const maxRangeSetSize = 1 << 16
 
 // Add notes that a manifest of a topic was written.
-func (e *Explained) Add(t *metadata.Topic) {
+func (e *RangeSet) Add(t *metadata.Topic) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if e.ranges == nil || len(e.ranges) > maxExplained {
+	if e.ranges == nil || len(e.ranges) > maxRangeSetSize {
 		e.ranges = map[storage.RangeID]struct{}{}
 	}
 	for _, r := range t.Ranges() {
@@ -80,37 +80,37 @@ func (e *Explained) Add(t *metadata.Topic) {
 	}
 }
 
-// Forget empties the set, so that manifests are written again.
-func (e *Explained) Forget() {
+// Clear empties the set, so that manifests are written again.
+func (e *RangeSet) Clear() {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.ranges = nil
 }
 
 // Has reports whether a manifest is known to include r.
-func (e *Explained) Has(r storage.RangeID) bool {
+func (e *RangeSet) Has(r storage.RangeID) bool {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	_, ok := e.ranges[r]
 	return ok
 }
 
-// hastyPatience is short because the bucket's server may no longer exist.
-const hastyPatience = 10 * time.Second
+// failFastTimeout is short because the bucket's server may no longer exist.
+const failFastTimeout = 10 * time.Second
 
-// Hasty wraps a bucket with a short HEAD timeout and backs off after a failure, so that an outage does not cost one timeout per object.
-type Hasty struct{ *Bucket }
+// FailFast wraps a bucket with a short HEAD timeout and backs off after a failure, so that an outage does not cost one timeout per object.
+type FailFast struct{ *Bucket }
 
 // Head implements objectstore.Bucket.
-func (h Hasty) Head(ctx context.Context, key string) (objectstore.Info, error) {
-	if h.silence.IsOpen(time.Now()) {
-		return objectstore.Info{}, h.silence.LastError()
+func (h FailFast) Head(ctx context.Context, key string) (objectstore.Info, error) {
+	if h.failFastBackoff.IsOpen(time.Now()) {
+		return objectstore.Info{}, h.failFastBackoff.LastError()
 	}
-	asked, cancel := context.WithTimeout(ctx, hastyPatience)
+	asked, cancel := context.WithTimeout(ctx, failFastTimeout)
 	defer cancel()
 	info, err := h.Bucket.Head(asked, key)
 	if errors.Is(err, objectstore.ErrUnavailable) && ctx.Err() == nil {
-		h.silence.Trip(time.Now(), err)
+		h.failFastBackoff.Trip(time.Now(), err)
 	}
 	return info, err
 }

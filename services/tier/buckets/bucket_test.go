@@ -30,7 +30,7 @@ type plane struct{ topics.ControlPlane }
 
 func (plane) CachedState() *root.State { return &root.State{} }
 
-func TestHasty(t *testing.T) {
+func TestFailFastBacksOffAfterTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := &away{}
 		b, err := New(storage.ClusterID{1}, Deps{
@@ -42,13 +42,13 @@ func TestHasty(t *testing.T) {
 		}
 		for round := 1; round <= 3; round++ {
 			for range 10 {
-				if _, err := (Hasty{b}).Head(t.Context(), "o"); !errors.Is(err, objectstore.ErrUnavailable) {
+				if _, err := (FailFast{b}).Head(t.Context(), "o"); !errors.Is(err, objectstore.ErrUnavailable) {
 					t.Fatal(err)
 				}
-				<-time.After(openAgain / 10)
+				<-time.After(openRetryInterval / 10)
 			}
 			if store.asked != round {
-				t.Fatalf("asked %d times in %v", store.asked, time.Duration(round)*openAgain)
+				t.Fatalf("asked %d times in %v", store.asked, time.Duration(round)*openRetryInterval)
 			}
 		}
 	})
@@ -65,10 +65,10 @@ func (f *folder) Moved() bool { return f.moved }
 func (*folder) Close() error { return nil }
 
 // The error must not reappear when the directory moves later.
-func TestOldFaultIsForgotten(t *testing.T) {
+func TestOpenErrorIsClearedOnSuccess(t *testing.T) {
 	for name, first := range map[string]func() error{
 		"refused": func() error { return objectstore.ErrDenied },
-		"slow":    func() error { <-time.After(answerMost + time.Second); return nil },
+		"slow":    func() error { <-time.After(hangTimeout + time.Second); return nil },
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -86,13 +86,13 @@ func TestOldFaultIsForgotten(t *testing.T) {
 				if _, err := bs.Get(t.Context(), "mem:/"); err == nil || len(bs.Status()) != 1 || bs.Status()[0].Fault == "" {
 					t.Fatalf("%v, %+v", err, bs.Status())
 				}
-				<-time.After(openAgain + time.Second)
+				<-time.After(openRetryInterval + time.Second)
 				b, err := bs.Get(t.Context(), "mem:/")
 				if err != nil {
 					t.Fatal(err)
 				}
 				store.moved = true
-				if left := bs.leaveMoved(b); !left || len(bs.Status()) != 0 {
+				if left := bs.closeIfMoved(b); !left || len(bs.Status()) != 0 {
 					t.Errorf("left: %v, %+v", left, bs.Status())
 				}
 			})

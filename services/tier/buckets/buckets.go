@@ -55,10 +55,10 @@ type Deps struct {
 	Open func(ctx context.Context, url string, create bool) (Opened, error)
 	// Examine, if not nil, checks a bucket and returns a one-line description of any problem.
 	Examine func(ctx context.Context, b objectstore.Bucket) string
-	// Rotted is called for an object with intact batches and a corrupt footer. It must not block.
-	Rotted func(coldread.Object)
-	// Suspect is called for each failed read of a segment's object.
-	Suspect func(context.Context, *metadata.Segment, error)
+	// OnCorruptFooter is called for an object with intact batches and a corrupt footer. It must not block.
+	OnCorruptFooter func(coldread.Object)
+	// OnReadError is called for each failed read of a segment's object.
+	OnReadError func(context.Context, *metadata.Segment, error)
 	// Observe, if not nil, is called for each request to a bucket that supports it; see retry.Bucket.Watch.
 	Observe func(op string, err error, took time.Duration)
 	Logger  *slog.Logger
@@ -76,7 +76,7 @@ type Buckets struct {
 	mu      sync.Mutex
 	byPlace map[root.Place]*Bucket
 	began   map[root.Place]time.Time // opens in progress
-	failed  map[root.Place]unopened
+	failed  map[root.Place]openFailure
 	closed  bool
 	fault   string     // from the last health check of the default bucket
 	faultAt root.Place // its location at that time
@@ -89,7 +89,7 @@ func New(cluster storage.ClusterID, deps Deps) *Buckets {
 	}
 	return &Buckets{
 		Cluster: cluster, deps: deps, topics: deps.Topics, log: deps.Logger, memory: coldread.NewMemory(coldread.Config{}),
-		byPlace: map[root.Place]*Bucket{}, began: map[root.Place]time.Time{}, failed: map[root.Place]unopened{},
+		byPlace: map[root.Place]*Bucket{}, began: map[root.Place]time.Time{}, failed: map[root.Place]openFailure{},
 	}
 }
 
@@ -98,23 +98,23 @@ func (bs *Buckets) OpenExisting(ctx context.Context, url string) (Opened, error)
 	return bs.deps.Open(ctx, url, false)
 }
 
-// unopened is a cached error from opening a bucket.
-type unopened struct {
+// openFailure is a cached error from opening a bucket.
+type openFailure struct {
 	err   error
 	until time.Time
 }
 
-var errNotAsked = errors.New("the metadata is unavailable")
+var errMetadataUnavailable = errors.New("the metadata is unavailable")
 
 const (
 	// A failed open is retried after openRetryInterval, or after metadataRetryInterval if only the metadata was unavailable.
-	openAgain = 10 * time.Second
-	askAgain  = time.Second
-	// answerMost limits the wait for opening or checking a directory. On a hung mount these calls cannot be canceled.
-	answerMost = 10 * time.Second
+	openRetryInterval     = 10 * time.Second
+	metadataRetryInterval = time.Second
+	// hangTimeout limits the wait for opening or checking a directory. On a hung mount these calls cannot be canceled.
+	hangTimeout = 10 * time.Second
 )
 
-var errHangs = fmt.Errorf("%w: the bucket is not responding: if it is a directory, check its mount", storage.ErrUnavailable)
+var errHung = fmt.Errorf("%w: the bucket is not responding: if it is a directory, check its mount", storage.ErrUnavailable)
 
 // Get returns the bucket for url, following moves and opening it if needed. It fails fast on a hung directory. Errors: storage.ErrUnavailable with the cause, storage.ErrClosed.
 func (bs *Buckets) Get(ctx context.Context, url string) (*Bucket, error) {
@@ -126,14 +126,14 @@ func (bs *Buckets) Get(ctx context.Context, url string) (*Bucket, error) {
 	switch {
 	case closed:
 		return nil, errBucketsClosed
-	case b != nil && b.Hangs(now), !began.IsZero() && now.Sub(began) >= answerMost:
-		return nil, errHangs
+	case b != nil && b.IsHung(now), !began.IsZero() && now.Sub(began) >= hangTimeout:
+		return nil, errHung
 	case b != nil:
 		return b, nil
 	case now.Before(bad.until):
 		return nil, bad.err
 	}
-	made := bs.opening.DoChan(fmt.Sprint(at), func() (any, error) { return bs.make(context.WithoutCancel(ctx), at) })
+	made := bs.opening.DoChan(fmt.Sprint(at), func() (any, error) { return bs.openAndCache(context.WithoutCancel(ctx), at) })
 	select {
 	case r := <-made:
 		if r.Err != nil {
@@ -142,21 +142,21 @@ func (bs *Buckets) Get(ctx context.Context, url string) (*Bucket, error) {
 		return r.Val.(*Bucket), nil
 	case <-ctx.Done():
 		return nil, fmt.Errorf("open bucket %s: %w: %w", at.URL, storage.ErrUnavailable, context.Cause(ctx))
-	case <-time.After(answerMost):
+	case <-time.After(hangTimeout):
 		bs.mu.Lock()
 		defer bs.mu.Unlock()
 		if b := bs.byPlace[at]; b != nil { // opened just in time
 			return b, nil
 		}
-		bs.failed[at] = unopened{err: errHangs}
-		return nil, errHangs
+		bs.failed[at] = openFailure{err: errHung}
+		return nil, errHung
 	}
 }
 
 var errBucketsClosed = fmt.Errorf("buckets: %w", storage.ErrClosed)
 
-// make opens a bucket and caches it, or the error.
-func (bs *Buckets) make(ctx context.Context, at root.Place) (*Bucket, error) {
+// openAndCache opens a bucket and caches it, or the error.
+func (bs *Buckets) openAndCache(ctx context.Context, at root.Place) (*Bucket, error) {
 	url := at.URL
 	bs.mu.Lock()
 	bs.began[at] = time.Now()
@@ -168,7 +168,7 @@ func (bs *Buckets) make(ctx context.Context, at root.Place) (*Bucket, error) {
 	}()
 	o, err := bs.deps.Open(ctx, url, false)
 	if errors.Is(err, objectstore.ErrNoBucket) {
-		if err = bs.unused(ctx, url); err == nil {
+		if err = bs.checkUnused(ctx, url); err == nil {
 			o, err = bs.deps.Open(ctx, url, true)
 		}
 	}
@@ -176,11 +176,11 @@ func (bs *Buckets) make(ctx context.Context, at root.Place) (*Bucket, error) {
 		err = fmt.Errorf("%w: %w", storage.ErrUnavailable, err)
 		bs.mu.Lock()
 		defer bs.mu.Unlock()
-		again := openAgain
-		if errors.Is(err, errNotAsked) {
-			again = askAgain
+		again := openRetryInterval
+		if errors.Is(err, errMetadataUnavailable) {
+			again = metadataRetryInterval
 		}
-		bs.failed[at] = unopened{err, time.Now().Add(again)}
+		bs.failed[at] = openFailure{err, time.Now().Add(again)}
 		return nil, err
 	}
 	if w, ok := o.(interface {
@@ -188,12 +188,12 @@ func (bs *Buckets) make(ctx context.Context, at root.Place) (*Bucket, error) {
 	}); ok && bs.deps.Observe != nil {
 		w.Watch(bs.deps.Observe)
 	}
-	r, err := coldread.New(coldread.Config{}, coldread.Deps{Bucket: o, Rebuilt: bs.deps.Rotted, Memory: bs.memory})
+	r, err := coldread.New(coldread.Config{}, coldread.Deps{Bucket: o, Rebuilt: bs.deps.OnCorruptFooter, Memory: bs.memory})
 	if err != nil {
 		return nil, errors.Join(err, o.Close())
 	}
-	held := claim.Hold(o, bs.Cluster, claim.OnRecord(bs.deps.ControlPlane, url), claim.Patience, time.Now)
-	b := &Bucket{Bucket: held, URL: url, Cold: r, opened: o, silence: pause.Breaker{First: openAgain, Last: openAgain}}
+	held := claim.Hold(o, bs.Cluster, claim.NewRegister(bs.deps.ControlPlane, url), claim.ObjectionPeriod, time.Now)
+	b := &Bucket{Bucket: held, URL: url, Cold: r, opened: o, failFastBackoff: pause.Breaker{First: openRetryInterval, Last: openRetryInterval}}
 	bs.mu.Lock()
 	closed := bs.closed
 	if !closed {
@@ -207,14 +207,14 @@ func (bs *Buckets) make(ctx context.Context, at root.Place) (*Bucket, error) {
 	return b, nil
 }
 
-// unused returns an error if the metadata has objects in the bucket or cannot be read.
-func (bs *Buckets) unused(ctx context.Context, url string) error {
+// checkUnused returns an error if the metadata has objects in the bucket or cannot be read.
+func (bs *Buckets) checkUnused(ctx context.Context, url string) error {
 	all, err := bs.deps.ControlPlane.ReadAll(ctx)
 	if err != nil {
-		return fmt.Errorf("bucket %s does not exist and cannot be created while %w: %w", url, errNotAsked, err)
+		return fmt.Errorf("bucket %s does not exist and cannot be created while %w: %w", url, errMetadataUnavailable, err)
 	}
 	for t := range all.Topics() {
-		for seg := range topics.Closed(t) {
+		for seg := range topics.SealedSegments(t) {
 			if seg.Object != nil && bs.topics.Place(seg.Object.Bucket).URL == url {
 				return fmt.Errorf("bucket %s does not exist, but topic %s has records in it: check that its volume is mounted and shared by all brokers; if it has moved, run `malachi tiering move`: %w", url, t.Name, objectstore.ErrNoBucket)
 			}
@@ -234,9 +234,9 @@ func (bs *Buckets) Close() {
 	}
 }
 
-// leaveMoved closes a bucket whose directory has moved, so that Get reopens it. It reports whether it had moved.
-func (bs *Buckets) leaveMoved(b *Bucket) bool {
-	if !b.moved(time.Now()) {
+// closeIfMoved closes a bucket whose directory has moved, so that Get reopens it. It reports whether it had moved.
+func (bs *Buckets) closeIfMoved(b *Bucket) bool {
+	if !b.directoryMoved(time.Now()) {
 		return false
 	}
 	bs.mu.Lock()

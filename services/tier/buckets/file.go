@@ -22,7 +22,7 @@ func OpenAs(ctx context.Context, b objectstore.Bucket, key string, size int64, k
 	f.ReadAhead()
 	h, raw, err := segment.ReadHeader(f)
 	if errors.Is(err, storage.ErrCorrupt) {
-		if f.front, err = f.headerAs(known, err); err == nil {
+		if f.front, err = f.substituteHeader(known, err); err == nil {
 			f.data = nil
 			return f, nil
 		}
@@ -48,8 +48,8 @@ func OpenAs(ctx context.Context, b objectstore.Bucket, key string, size int64, k
 	return f, nil
 }
 
-// headerAs encodes known as a replacement for a corrupt header. It returns why unless the result ends exactly at the first batch.
-func (o *File) headerAs(known segment.Header, why error) ([]byte, error) {
+// substituteHeader encodes known as a replacement for a corrupt header. It returns why unless the result ends exactly at the first batch.
+func (o *File) substituteHeader(known segment.Header, why error) ([]byte, error) {
 	front, err := known.Encode()
 	if err != nil {
 		return nil, why
@@ -95,13 +95,13 @@ func (o *File) ReadAt(p []byte, off int64) (int, error) {
 	want := min(int64(len(p)), o.size-off)
 	if off < o.at || off+want > o.at+int64(len(o.data)) {
 		n := min(max(want, readAtLeast, o.ahead), o.size-off)
-		data, err := o.fetch(off, n)
+		data, err := o.fetchRange(off, n)
 		if errors.Is(err, storage.ErrCorrupt) && n == o.size && n > 1 {
 			// Stores verify checksums only on whole-object reads, so partial reads can still return the intact data.
 			var rest []byte
-			data, err = o.fetch(0, n/2)
+			data, err = o.fetchRange(0, n/2)
 			if err == nil {
-				rest, err = o.fetch(n/2, n-n/2)
+				rest, err = o.fetchRange(n/2, n-n/2)
 			}
 			data = append(data, rest...)
 		}
@@ -128,7 +128,7 @@ func (o *File) ReadAt(p []byte, off int64) (int, error) {
 	return n, nil
 }
 
-func (o *File) fetch(off, n int64) ([]byte, error) {
+func (o *File) fetchRange(off, n int64) ([]byte, error) {
 	body, _, err := o.b.Get(o.ctx, o.key, objectstore.Range{Offset: off, Length: n})
 	if err != nil {
 		return nil, err

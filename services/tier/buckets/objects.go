@@ -39,27 +39,27 @@ func (bs *Buckets) Object(seg *metadata.Segment) coldread.Object {
 	return coldread.Object{Key: bs.Key(seg), Bytes: int64(seg.Object.Bytes), ID: seg.ID, Base: seg.Base, End: held.End, Data: int64(held.DataBytes), Digest: held.Digest}
 }
 
-// Of returns the bucket that holds a segment's object. Errors: storage.ErrUnavailable (no object), *coldread.UnreachableError.
-func (bs *Buckets) Of(ctx context.Context, seg *metadata.Segment) (*Bucket, error) {
+// ForSegment returns the bucket that holds a segment's object. Errors: storage.ErrUnavailable (no object), *coldread.UnreachableError.
+func (bs *Buckets) ForSegment(ctx context.Context, seg *metadata.Segment) (*Bucket, error) {
 	if seg.Object == nil {
 		return nil, fmt.Errorf("segment %s has no object: %w", seg.ID, storage.ErrUnavailable)
 	}
 	b, err := bs.Get(ctx, seg.Object.Bucket)
 	if err != nil {
-		return nil, &coldread.Away{Bucket: bs.topics.Place(seg.Object.Bucket).URL, Why: err}
+		return nil, &coldread.UnreachableError{Bucket: bs.topics.Place(seg.Object.Bucket).URL, Why: err}
 	}
 	return b, nil
 }
 
 // Open opens a segment's object as if it were a local replica, without verifying it; see OpenAs. Open and ReadAt return storage.ErrCorrupt for missing data and storage.ErrUnavailable for an unreachable bucket.
 func (bs *Buckets) Open(ctx context.Context, seg *metadata.Segment) (io.ReaderAt, error) {
-	b, err := bs.Of(ctx, seg)
+	b, err := bs.ForSegment(ctx, seg)
 	if err != nil {
 		return nil, err
 	}
 	f, err := OpenAs(ctx, b, bs.Key(seg), int64(seg.Object.Bytes), bs.headerOf(seg))
 	if err != nil {
-		return nil, Error(err)
+		return nil, ToStorageError(err)
 	}
 	return file{f}, nil
 }
@@ -87,11 +87,11 @@ type file struct{ io.ReaderAt }
 // ReadAt implements io.ReaderAt.
 func (f file) ReadAt(p []byte, off int64) (int, error) {
 	n, err := f.ReaderAt.ReadAt(p, off)
-	return n, Error(err)
+	return n, ToStorageError(err)
 }
 
-// Error maps a missing or truncated object to storage.ErrCorrupt, and other bucket errors to storage.ErrUnavailable.
-func Error(err error) error {
+// ToStorageError maps a missing or truncated object to storage.ErrCorrupt, and other bucket errors to storage.ErrUnavailable.
+func ToStorageError(err error) error {
 	switch {
 	case err == nil, errors.Is(err, io.EOF), errors.Is(err, storage.ErrCorrupt), errors.Is(err, storage.ErrNewerFormat):
 		return err
@@ -103,7 +103,7 @@ func Error(err error) error {
 
 // Read returns batches of a sealed segment from its object: see coldread.Reader.Read. Errors beside those: storage.ErrUnavailable (it has no object).
 func (bs *Buckets) Read(ctx context.Context, seg *metadata.Segment, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, error) {
-	b, err := bs.Of(ctx, seg)
+	b, err := bs.ForSegment(ctx, seg)
 	if err != nil {
 		return nil, err
 	}
@@ -113,9 +113,9 @@ func (bs *Buckets) Read(ctx context.Context, seg *metadata.Segment, from storage
 		if ctx.Err() == nil {
 			b.Reads.Trip(time.Now(), err)
 		}
-		bs.deps.Suspect(ctx, seg, err)
+		bs.deps.OnReadError(ctx, seg, err)
 		if errors.Is(err, storage.ErrUnavailable) {
-			err = &coldread.Away{Bucket: b.URL, Why: err}
+			err = &coldread.UnreachableError{Bucket: b.URL, Why: err}
 		}
 		return nil, err
 	}
@@ -140,20 +140,20 @@ func (bs *Buckets) readAhead(ctx context.Context, seg *metadata.Segment, pace co
 	if next == nil || next.Object == nil || len(next.Replicas) > 0 {
 		return
 	}
-	if b, err := bs.Of(ctx, next); err == nil {
-		b.Cold.Ahead(bs.Object(next), pace)
+	if b, err := bs.ForSegment(ctx, next); err == nil {
+		b.Cold.Prefetch(bs.Object(next), pace)
 	}
 }
 
 // OffsetAt is the first offset of a sealed segment that was appended at or after a time, from its object.
 func (bs *Buckets) OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error) {
-	b, err := bs.Of(ctx, seg)
+	b, err := bs.ForSegment(ctx, seg)
 	if err != nil {
 		return 0, err
 	}
 	o, err := b.Cold.OffsetAt(ctx, bs.Object(seg), at)
 	if err != nil {
-		bs.deps.Suspect(ctx, seg, err)
+		bs.deps.OnReadError(ctx, seg, err)
 	}
 	end, _, _ := seg.Remaining()
 	return min(o, end.Next()), err

@@ -16,13 +16,13 @@ import (
 func (bs *Buckets) Run(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
-	running.Go(func() { bs.examine(ctx) })
-	tick := time.NewTicker(topics.LookEvery)
+	running.Go(func() { bs.checkUntilHealthy(ctx) })
+	tick := time.NewTicker(topics.PollInterval)
 	defer tick.Stop()
 	for {
 		for _, url := range bs.Claimed() {
 			if b, err := bs.Get(ctx, url); err == nil {
-				running.Go(func() { bs.look(ctx, b) })
+				running.Go(func() { bs.renewClaim(ctx, b) })
 			}
 		}
 		select {
@@ -33,15 +33,15 @@ func (bs *Buckets) Run(ctx context.Context) {
 	}
 }
 
-// look renews the claim on one bucket and logs its loss.
-func (bs *Buckets) look(ctx context.Context, b *Bucket) {
-	if bs.leaveMoved(b) {
+// renewClaim renews the claim on one bucket and logs its loss.
+func (bs *Buckets) renewClaim(ctx context.Context, b *Bucket) {
+	if bs.closeIfMoved(b) {
 		return
 	}
 	before := b.Taken()
-	b.Look(ctx)
+	b.Renew(ctx)
 	if before && !b.Taken() { // reclaimed; the clone may have changed the manifests
-		b.Explained.Forget()
+		b.ManifestRanges.Clear()
 	}
 	if b.Taken() && !before {
 		bs.log.ErrorContext(ctx, "stopped writing to the bucket", "bucket", b.URL, "reason", claim.ErrTaken, "what_to_do", claim.Help)
@@ -67,8 +67,8 @@ func (bs *Buckets) Claimed() (out []string) {
 	return out
 }
 
-// Lost reports whether a clone of this cluster owns the bucket.
-func (bs *Buckets) Lost(url string) bool {
+// ClaimLost reports whether a clone of this cluster owns the bucket.
+func (bs *Buckets) ClaimLost(url string) bool {
 	at := bs.topics.Place(url)
 	bs.mu.Lock()
 	defer bs.mu.Unlock()
@@ -82,7 +82,7 @@ func (bs *Buckets) CloseSource(ctx context.Context, url string) error {
 	if slices.ContainsFunc(bs.Claimed(), func(other string) bool { return bs.topics.Place(other) == at }) {
 		return nil
 	}
-	if bs.unused(ctx, at.URL) != nil {
+	if bs.checkUnused(ctx, at.URL) != nil {
 		return nil
 	}
 	bs.mu.Lock()

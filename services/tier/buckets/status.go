@@ -30,7 +30,7 @@ type Status struct {
 func (bs *Buckets) Status() []Status {
 	bs.mu.Lock()
 	defer bs.mu.Unlock()
-	all, fault, at := bs.known(), bs.fault, bs.faultAt
+	all, fault, at := bs.statusLocked(), bs.fault, bs.faultAt
 	if fault == "" || at != bs.topics.Place(bs.topics.Bucket) {
 		return all
 	}
@@ -43,8 +43,8 @@ func (bs *Buckets) Status() []Status {
 	return append(all, Status{URL: at.URL, Fault: fault})
 }
 
-// known is Status without the health check result. Called with mu held.
-func (bs *Buckets) known() (out []Status) {
+// statusLocked is Status without the health check result. Called with mu held.
+func (bs *Buckets) statusLocked() (out []Status) {
 	for at, why := range bs.failed {
 		if bs.byPlace[at] == nil && bs.topics.Place(at.URL) == at {
 			out = append(out, Status{URL: at.URL, Fault: why.err.Error()})
@@ -54,14 +54,14 @@ func (bs *Buckets) known() (out []Status) {
 		if bs.topics.Place(at.URL) != at {
 			continue // it has moved since
 		}
-		st := Status{URL: at.URL, Cold: b.Cold.Stats(), Failing: text(b.Writes.LastError()), ReadFault: text(b.Reads.LastError())}
+		st := Status{URL: at.URL, Cold: b.Cold.Stats(), Failing: errorText(b.Writes.LastError()), ReadFault: errorText(b.Reads.LastError())}
 		if b.Taken() {
 			st.Fault = claim.ErrTaken.Error() + ": " + claim.Help
-		} else if b.Hangs(time.Now()) {
-			st.Fault = errHangs.Error()
+		} else if b.IsHung(time.Now()) {
+			st.Fault = errHung.Error()
 		}
 		if st.Failing == "" {
-			st.Failing = text(b.Bucket.Fault())
+			st.Failing = errorText(b.Bucket.Fault())
 		}
 		out = append(out, st)
 	}
@@ -69,18 +69,18 @@ func (bs *Buckets) known() (out []Status) {
 	return out
 }
 
-func text(err error) string {
+func errorText(err error) string {
 	if err == nil {
 		return ""
 	}
 	return err.Error()
 }
 
-// examineAgain is the delay before an unhealthy bucket is checked again.
-const examineAgain = time.Minute
+// healthCheckInterval is the delay before an unhealthy bucket is checked again.
+const healthCheckInterval = time.Minute
 
-// Level returns the level for logging bucket errors. It is Debug once a health check failure has been logged, to avoid repetition.
-func (bs *Buckets) Level() slog.Level {
+// LogLevel returns the level for logging bucket errors. It is Debug once a health check failure has been logged, to avoid repetition.
+func (bs *Buckets) LogLevel() slog.Level {
 	bs.mu.Lock()
 	defer bs.mu.Unlock()
 	if bs.fault != "" {
@@ -89,8 +89,8 @@ func (bs *Buckets) Level() slog.Level {
 	return slog.LevelWarn
 }
 
-// examine checks the default bucket until it passes, logging each distinct problem once. Nothing waits for it.
-func (bs *Buckets) examine(ctx context.Context) {
+// checkUntilHealthy checks the default bucket until it passes, logging each distinct problem once. Nothing waits for it.
+func (bs *Buckets) checkUntilHealthy(ctx context.Context) {
 	own := bs.topics.Bucket
 	if own == "" || bs.deps.Examine == nil {
 		return
@@ -119,7 +119,7 @@ func (bs *Buckets) examine(ctx context.Context) {
 			bs.log.WarnContext(ctx, "bucket health check failed; writes and local reads continue", "bucket", own, "fault", fault,
 				"more", fmt.Sprintf("malachi doctor bucket '%s'", own))
 		}
-		if pause.For(ctx, examineAgain) != nil {
+		if pause.For(ctx, healthCheckInterval) != nil {
 			return
 		}
 	}

@@ -23,48 +23,48 @@ type Bucket struct {
 	every  time.Duration // renewal interval
 	now    func() time.Time
 
-	mu      sync.Mutex
-	looking bool
-	next    time.Time
-	err     error         // from the last renewal
-	changed chan struct{} // closed after each renewal
+	mu       sync.Mutex
+	renewing bool
+	next     time.Time
+	err      error         // from the last renewal
+	changed  chan struct{} // closed after each renewal
 }
 
 // Hold guards b with a claim for the cluster. Writes are possible only while the caller calls Renew frequently. wait is as in New.
 func Hold(b objectstore.Bucket, cluster storage.ClusterID, r Register, wait time.Duration, now func() time.Time) *Bucket {
-	return &Bucket{Bucket: b, holder: New(r, claims{b, cluster}, wait, now), every: wait / 4, now: now, changed: make(chan struct{})}
+	return &Bucket{Bucket: b, holder: New(r, bucketStore{b, cluster}, wait, now), every: wait / 4, now: now, changed: make(chan struct{})}
 }
 
-// Look renews the lease if that is due and no renewal is in progress.
-func (b *Bucket) Look(ctx context.Context) {
-	if !b.due() {
+// Renew renews the lease if that is due and no renewal is in progress.
+func (b *Bucket) Renew(ctx context.Context) {
+	if !b.startRenewalIfDue() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, 4*b.every)
 	defer cancel()
-	err := b.holder.Look(ctx)
+	err := b.holder.Renew(ctx)
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.looking, b.err = false, err
+	b.renewing, b.err = false, err
 	close(b.changed)
 	b.changed = make(chan struct{})
 }
 
-// due reports whether a renewal is due, and marks it as started.
-func (b *Bucket) due() bool {
+// startRenewalIfDue reports whether a renewal is due, and marks it as started.
+func (b *Bucket) startRenewalIfDue() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	now := b.now()
-	if b.looking || now.Before(b.next) {
+	if b.renewing || now.Before(b.next) {
 		return false
 	}
-	b.looking, b.next = true, now.Add(b.every)
+	b.renewing, b.next = true, now.Add(b.every)
 	return true
 }
 
-// May returns nil if this process may write now. Errors: storage.ErrUnavailable (no lease yet, or the bucket is unreachable), ErrTaken.
-func (b *Bucket) May() error {
-	err := b.holder.May()
+// CheckWritable returns nil if this process may write now. Errors: storage.ErrUnavailable (no lease yet, or the bucket is unreachable), ErrTaken.
+func (b *Bucket) CheckWritable() error {
+	err := b.holder.CheckWritable()
 	if !errors.Is(err, ErrWaiting) {
 		return err
 	}
@@ -82,7 +82,7 @@ func (b *Bucket) Wait(ctx context.Context) error {
 		b.mu.Lock()
 		failed, changed := b.err != nil, b.changed
 		b.mu.Unlock()
-		err := b.May()
+		err := b.CheckWritable()
 		if err == nil || failed || errors.Is(err, ErrTaken) {
 			return err
 		}
@@ -94,8 +94,8 @@ func (b *Bucket) Wait(ctx context.Context) error {
 	}
 }
 
-// allow is Wait with objectstore errors.
-func (b *Bucket) allow(ctx context.Context, op, key string) error {
+// awaitWritable is Wait with objectstore errors.
+func (b *Bucket) awaitWritable(ctx context.Context, op, key string) error {
 	err := b.Wait(ctx)
 	switch {
 	case err == nil:
@@ -108,7 +108,7 @@ func (b *Bucket) allow(ctx context.Context, op, key string) error {
 
 // Put implements objectstore.Bucket.
 func (b *Bucket) Put(ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions) (objectstore.Info, error) {
-	if err := b.allow(ctx, "put", key); err != nil {
+	if err := b.awaitWritable(ctx, "put", key); err != nil {
 		return objectstore.Info{}, err
 	}
 	return b.Bucket.Put(ctx, key, c, opts)
@@ -116,7 +116,7 @@ func (b *Bucket) Put(ctx context.Context, key string, c objectstore.Content, opt
 
 // StartUpload implements objectstore.Bucket.
 func (b *Bucket) StartUpload(ctx context.Context, key string, opts objectstore.PutOptions) (objectstore.Upload, error) {
-	if err := b.allow(ctx, "start upload", key); err != nil {
+	if err := b.awaitWritable(ctx, "start upload", key); err != nil {
 		return nil, err
 	}
 	return b.Bucket.StartUpload(ctx, key, opts)
@@ -126,7 +126,7 @@ func (b *Bucket) StartUpload(ctx context.Context, key string, opts objectstore.P
 func (b *Bucket) Delete(ctx context.Context, keys []string) []error {
 	errs := make([]error, len(keys))
 	for i, key := range keys {
-		errs[i] = b.allow(ctx, "delete", key)
+		errs[i] = b.awaitWritable(ctx, "delete", key)
 		if errs[i] != nil {
 			return errs
 		}
@@ -134,15 +134,15 @@ func (b *Bucket) Delete(ctx context.Context, keys []string) []error {
 	return b.Bucket.Delete(ctx, keys)
 }
 
-// GiveUp stops writes until the bucket is reclaimed or the process restarts. Call it on evidence that a clone of this cluster has written to the bucket.
-func (b *Bucket) GiveUp() { b.holder.giveUp() }
+// Relinquish stops writes until the bucket is reclaimed or the process restarts. Call it on evidence that a clone of this cluster has written to the bucket.
+func (b *Bucket) Relinquish() { b.holder.relinquish() }
 
 // Reclaim takes the bucket back at an operator's request. It waits out the objection period, and returns ErrTaken if a clone objects. Cached knowledge of the bucket's content is stale afterwards.
 func (b *Bucket) Reclaim(ctx context.Context) error {
 	if err := b.holder.Reclaim(ctx); err != nil {
 		return err
 	}
-	for given := b.holder.May(); errors.Is(given, ErrTaken) && b.holder.May() == given; { // until the holder has reset
+	for given := b.holder.CheckWritable(); errors.Is(given, ErrTaken) && b.holder.CheckWritable() == given; { // until the holder has reset
 		b.mu.Lock()
 		changed := b.changed
 		b.mu.Unlock()
@@ -156,7 +156,7 @@ func (b *Bucket) Reclaim(ctx context.Context) error {
 }
 
 // Taken reports whether a clone of this cluster owns the bucket.
-func (b *Bucket) Taken() bool { return errors.Is(b.holder.May(), ErrTaken) }
+func (b *Bucket) Taken() bool { return errors.Is(b.holder.CheckWritable(), ErrTaken) }
 
 // Fault returns the error of the last renewal, or nil.
 func (b *Bucket) Fault() error {
@@ -165,41 +165,41 @@ func (b *Bucket) Fault() error {
 	return b.err
 }
 
-// claims implements Store on a bucket.
-type claims struct {
+// bucketStore implements Store on a bucket.
+type bucketStore struct {
 	b       objectstore.Bucket
 	cluster storage.ClusterID
 }
 
 // Write implements claim.Store.
-func (c claims) Write(ctx context.Context, next tiering.Claim) (tiering.Claim, error) {
+func (c bucketStore) Write(ctx context.Context, next tiering.Claim) (tiering.Claim, error) {
 	_, err := c.b.Put(ctx, next.Key(c.cluster), objectstore.ContentOf(next.Encode()), objectstore.PutOptions{IfAbsent: true})
 	if !errors.Is(err, objectstore.ErrExists) {
 		return next, err
 	}
 	there, err := c.Read(ctx, next.Epoch)
 	if err == nil && there.Epoch == 0 { // the store says it exists but does not return it
-		there = spoiled(next.Epoch)
+		there = corruptClaim(next.Epoch)
 	}
 	return there, err
 }
 
 // Read implements claim.Store.
-func (c claims) Read(ctx context.Context, epoch uint64) (tiering.Claim, error) {
-	found, err := c.read(ctx, epoch)
+func (c bucketStore) Read(ctx context.Context, epoch uint64) (tiering.Claim, error) {
+	found, err := c.readOnce(ctx, epoch)
 	if errors.Is(err, storage.ErrCorrupt) { // retry once: it may have been corrupted in transit
-		found, err = c.read(ctx, epoch)
+		found, err = c.readOnce(ctx, epoch)
 	}
 	switch {
 	case errors.Is(err, objectstore.ErrNotFound):
 		return tiering.Claim{}, nil
 	case errors.Is(err, storage.ErrCorrupt):
-		return spoiled(epoch), nil
+		return corruptClaim(epoch), nil
 	}
 	return found, err
 }
 
-func (c claims) read(ctx context.Context, epoch uint64) (tiering.Claim, error) {
+func (c bucketStore) readOnce(ctx context.Context, epoch uint64) (tiering.Claim, error) {
 	body, _, err := c.b.Get(ctx, tiering.Claim{Epoch: epoch}.Key(c.cluster), objectstore.Whole)
 	if err != nil {
 		return tiering.Claim{}, err
@@ -215,13 +215,13 @@ func (c claims) read(ctx context.Context, epoch uint64) (tiering.Claim, error) {
 	return found, err
 }
 
-func spoiled(epoch uint64) tiering.Claim {
-	return tiering.Claim{Epoch: epoch, Token: Spoiled}
+func corruptClaim(epoch uint64) tiering.Claim {
+	return tiering.Claim{Epoch: epoch, Token: CorruptToken}
 }
 
-// Standing returns the claim stored for an epoch (Epoch 0 if none), and whether the next epoch is free.
-func Standing(ctx context.Context, b objectstore.Bucket, cluster storage.ClusterID, epoch uint64) (at tiering.Claim, last bool, err error) {
-	c := claims{b, cluster}
+// ReadAt returns the claim stored for an epoch (Epoch 0 if none), and whether the next epoch is free.
+func ReadAt(ctx context.Context, b objectstore.Bucket, cluster storage.ClusterID, epoch uint64) (at tiering.Claim, last bool, err error) {
+	c := bucketStore{b, cluster}
 	if at, err = c.Read(ctx, epoch); err != nil {
 		return at, false, err
 	}
@@ -233,7 +233,7 @@ func Standing(ctx context.Context, b objectstore.Bucket, cluster storage.Cluster
 // possibly outdated metadata. Errors: ErrTaken (the bucket has another claim in
 // that epoch), objectstore.ErrNoBucket (it has none at all), or objectstore's.
 func Latest(ctx context.Context, b objectstore.Bucket, cluster storage.ClusterID, known tiering.Claim) (tiering.Claim, error) {
-	c := claims{b, cluster}
+	c := bucketStore{b, cluster}
 	last, err := c.Read(ctx, max(known.Epoch, 1))
 	if err != nil {
 		return last, err
@@ -245,7 +245,7 @@ func Latest(ctx context.Context, b objectstore.Bucket, cluster storage.ClusterID
 		}
 		return known, err
 	}
-	if known.Epoch > 0 && last.Token != known.Token && last.Token != Spoiled {
+	if known.Epoch > 0 && last.Token != known.Token && last.Token != CorruptToken {
 		return last, ErrTaken
 	}
 	for {

@@ -26,7 +26,7 @@ func (r *record) Record(_ context.Context, _, next tiering.Claim) error {
 }
 
 // Mutations fail before the claim is acquired and after it is lost. Reads always work.
-func TestWritesWait(t *testing.T) {
+func TestWritesRequireClaim(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	synctest.Test(t, func(t *testing.T) {
 		store, cluster := memstore.New(memstore.Config{}), storage.ClusterID{1}
@@ -51,11 +51,11 @@ func TestWritesWait(t *testing.T) {
 			}
 		}
 		refused(objectstore.ErrUnavailable)
-		b.Look(t.Context())
+		b.Renew(t.Context())
 		if _, err := b.Put(t.Context(), "new", there, objectstore.PutOptions{}); err != nil {
 			t.Error(err)
 		}
-		b.GiveUp()
+		b.Relinquish()
 		refused(objectstore.ErrDenied)
 	})
 }

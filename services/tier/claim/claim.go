@@ -43,8 +43,8 @@ type Store interface {
 	Read(ctx context.Context, epoch uint64) (tiering.Claim, error)
 }
 
-// Spoiled is the token of a claim that cannot be read.
-var Spoiled [16]byte
+// CorruptToken is the token of a claim that cannot be read.
+var CorruptToken [16]byte
 
 // Errors of CheckWritable.
 var (
@@ -61,16 +61,16 @@ type Holder struct {
 	wait     time.Duration
 	now      func() time.Time
 
-	begun   bool          // this process has made its first claim
-	from    time.Time     // end of the objection period
-	written uint64        // the newest recorded epoch that is known to be written
-	met     tiering.Claim // the recorded claim when a foreign one was found without a lease
-	metAt   time.Time
+	begun      bool          // this process has made its first claim
+	notBefore  time.Time     // end of the objection period
+	written    uint64        // the newest recorded epoch that is known to be written
+	conflict   tiering.Claim // the recorded claim when a foreign one was found without a lease
+	conflictAt time.Time
 
-	mu      sync.Mutex
-	until   time.Time
-	taken   bool
-	takenAt tiering.Claim // the recorded claim at that time; a change indicates a Reclaim
+	mu       sync.Mutex
+	leaseEnd time.Time
+	taken    bool
+	takenAt  tiering.Claim // the recorded claim at that time; a change indicates a Reclaim
 }
 
 // New returns a Holder without a lease. wait is the objection period; call Renew several times per period.
@@ -78,76 +78,76 @@ func New(r Register, s Store, wait time.Duration, now func() time.Time) *Holder 
 	return &Holder{register: r, store: s, wait: wait, now: now}
 }
 
-// May is nil while this process may write to the bucket, else ErrTaken or ErrWaiting.
-func (h *Holder) May() error {
+// CheckWritable is nil while this process may write to the bucket, else ErrTaken or ErrWaiting.
+func (h *Holder) CheckWritable() error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	switch {
 	case h.taken:
 		return ErrTaken
-	case !h.now().Before(h.until) || h.until.IsZero():
+	case !h.now().Before(h.leaseEnd) || h.leaseEnd.IsZero():
 		return ErrWaiting
 	}
 	return nil
 }
 
-// Look makes the initial claim, extends the lease, or objects to a foreign claim. Errors come from the register or the store and leave the lease unchanged.
-func (h *Holder) Look(ctx context.Context) error {
-	if errors.Is(h.May(), ErrTaken) && !h.reclaimed() {
+// Renew makes the initial claim, extends the lease, or objects to a foreign claim. Errors come from the register or the store and leave the lease unchanged.
+func (h *Holder) Renew(ctx context.Context) error {
+	if errors.Is(h.CheckWritable(), ErrTaken) && !h.resetIfReclaimed() {
 		return nil
 	}
-	err := h.look(ctx)
+	err := h.tryRenew(ctx)
 	if errors.Is(err, storage.ErrConflict) { // another broker of this cluster claimed concurrently; the next renewal sees it
 		return nil
 	}
 	return err
 }
 
-func (h *Holder) look(ctx context.Context) error {
+func (h *Holder) tryRenew(ctx context.Context) error {
 	began, last := h.now(), h.register.Last()
 	if last.Epoch == 0 {
-		if free, err := h.unclaimed(ctx, last); err != nil || !free {
+		if free, err := h.isUnclaimed(ctx, last); err != nil || !free {
 			return err
 		}
 	}
 	if last.Epoch != h.written {
-		if ours, err := h.settle(ctx, last); err != nil || !ours {
+		if ours, err := h.ensureWritten(ctx, last); err != nil || !ours {
 			return err
 		}
 	}
 	if !h.begun {
-		return h.begin(ctx, last)
+		return h.acquireInitial(ctx, last)
 	}
 	next, err := h.store.Read(ctx, last.Epoch+1)
 	if err != nil {
 		return err
 	}
 	if next.Epoch != 0 {
-		return h.meet(ctx, last, next)
+		return h.handleForeignClaim(ctx, last, next)
 	}
-	h.grant(began)
+	h.extendLease(began)
 	return nil
 }
 
-// settle writes a recorded claim to the store, and reports whether the store holds it.
-func (h *Holder) settle(ctx context.Context, c tiering.Claim) (bool, error) {
-	if c.Objection && h.May() != nil { // the objection may be too late
-		return false, h.yield(ctx, c)
+// ensureWritten writes a recorded claim to the store, and reports whether the store holds it.
+func (h *Holder) ensureWritten(ctx context.Context, c tiering.Claim) (bool, error) {
+	if c.Objection && h.CheckWritable() != nil { // the objection may be too late
+		return false, h.relinquishAfterWait(ctx, c)
 	}
 	there, err := h.store.Write(ctx, c)
 	switch {
 	case err != nil:
 		return false, err
-	case there.Token == Spoiled: // its owner is unknown, so claim the next epoch
-		return false, h.claim(ctx, c, tiering.Claim{Epoch: there.Epoch + 1})
+	case there.Token == CorruptToken: // its owner is unknown, so claim the next epoch
+		return false, h.claimEpoch(ctx, c, tiering.Claim{Epoch: there.Epoch + 1})
 	case there.Token != c.Token:
-		return false, h.meet(ctx, c, there)
+		return false, h.handleForeignClaim(ctx, c, there)
 	}
 	if c.Objection {
-		if h.May() != nil { // too late: the clone may have obtained a lease
-			return false, h.yield(ctx, c)
+		if h.CheckWritable() != nil { // too late: the clone may have obtained a lease
+			return false, h.relinquishAfterWait(ctx, c)
 		}
-		if err := h.register.Record(ctx, c, c.Stands()); err != nil {
+		if err := h.register.Record(ctx, c, c.Confirmed()); err != nil {
 			return false, err
 		}
 	}
@@ -155,49 +155,49 @@ func (h *Holder) settle(ctx context.Context, c tiering.Claim) (bool, error) {
 	return true, nil
 }
 
-// unclaimed reports whether a bucket with no recorded claim also has no stored claim.
-func (h *Holder) unclaimed(ctx context.Context, last tiering.Claim) (bool, error) {
+// isUnclaimed reports whether a bucket with no recorded claim also has no stored claim.
+func (h *Holder) isUnclaimed(ctx context.Context, last tiering.Claim) (bool, error) {
 	first, err := h.store.Read(ctx, 1)
 	if err != nil || first.Epoch == 0 {
 		return err == nil, err
 	}
 	ours, err := h.register.Recognise(ctx, h.store)
 	if err == nil && !ours { // if ours, the URL is now recorded as an alias
-		err = h.yield(ctx, last)
+		err = h.relinquishAfterWait(ctx, last)
 	}
 	return false, err
 }
 
-// begin makes the first claim of this process.
-func (h *Holder) begin(ctx context.Context, last tiering.Claim) error {
+// acquireInitial makes the first claim of this process.
+func (h *Holder) acquireInitial(ctx context.Context, last tiering.Claim) error {
 	began := h.now()
-	if err := h.claim(ctx, last, tiering.Claim{Epoch: last.Epoch + 1}); err != nil {
+	if err := h.claimEpoch(ctx, last, tiering.Claim{Epoch: last.Epoch + 1}); err != nil {
 		return err
 	}
 	if h.begun = h.written > last.Epoch; !h.begun {
 		return nil
 	}
 	if h.written > 1 { // give a running clone time to object
-		h.from = h.now().Add(h.wait)
+		h.notBefore = h.now().Add(h.wait)
 	}
-	h.grant(began)
+	h.extendLease(began)
 	return nil
 }
 
-// claim records and writes c with a new token.
-func (h *Holder) claim(ctx context.Context, last, c tiering.Claim) error {
-	c.Token = token()
+// claimEpoch records and writes c with a new token.
+func (h *Holder) claimEpoch(ctx context.Context, last, c tiering.Claim) error {
+	c.Token = newToken()
 	if err := h.register.Record(ctx, last, c); err != nil {
 		return err
 	}
-	_, err := h.settle(ctx, c)
+	_, err := h.ensureWritten(ctx, c)
 	return err
 }
 
-// meet objects to an unrecorded claim if this process has a lease, and backs down otherwise. If the claim is this cluster's after all, both paths detect that last is stale.
-func (h *Holder) meet(ctx context.Context, last, other tiering.Claim) error {
-	if h.May() != nil {
-		return h.yield(ctx, last)
+// handleForeignClaim objects to an unrecorded claim if this process has a lease, and backs down otherwise. If the claim is this cluster's after all, both paths detect that last is stale.
+func (h *Holder) handleForeignClaim(ctx context.Context, last, other tiering.Claim) error {
+	if h.CheckWritable() != nil {
+		return h.relinquishAfterWait(ctx, last)
 	}
 	for top := other; top.Epoch > 0; {
 		other = top
@@ -206,11 +206,11 @@ func (h *Holder) meet(ctx context.Context, last, other tiering.Claim) error {
 			return err
 		}
 	}
-	return h.claim(ctx, last, tiering.Claim{Epoch: other.Epoch + 1, Objection: true})
+	return h.claimEpoch(ctx, last, tiering.Claim{Epoch: other.Epoch + 1, Objection: true})
 }
 
-// yield relinquishes the bucket once no broker of this cluster has objected for a full period. It returns storage.ErrConflict if last is stale, because the other claim may then be this cluster's.
-func (h *Holder) yield(ctx context.Context, last tiering.Claim) error {
+// relinquishAfterWait relinquishes the bucket once no broker of this cluster has objected for a full period. It returns storage.ErrConflict if last is stale, because the other claim may then be this cluster's.
+func (h *Holder) relinquishAfterWait(ctx context.Context, last tiering.Claim) error {
 	now, err := h.register.Read(ctx)
 	if err != nil {
 		return err
@@ -218,25 +218,25 @@ func (h *Holder) yield(ctx context.Context, last tiering.Claim) error {
 	if now != last {
 		return fmt.Errorf("claims have changed: %w", storage.ErrConflict)
 	}
-	if h.met != last || h.metAt.IsZero() {
-		h.met, h.metAt = last, h.now()
+	if h.conflict != last || h.conflictAt.IsZero() {
+		h.conflict, h.conflictAt = last, h.now()
 		return nil
 	}
-	if h.now().Sub(h.metAt) >= h.wait {
-		h.giveUp()
+	if h.now().Sub(h.conflictAt) >= h.wait {
+		h.relinquish()
 	}
 	return nil
 }
 
-func (h *Holder) giveUp() {
+func (h *Holder) relinquish() {
 	at := h.register.Last()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.taken, h.takenAt, h.until = true, at, time.Time{}
+	h.taken, h.takenAt, h.leaseEnd = true, at, time.Time{}
 }
 
-// reclaimed restarts the protocol if the recorded claim has changed since the bucket was relinquished.
-func (h *Holder) reclaimed() bool {
+// resetIfReclaimed restarts the protocol if the recorded claim has changed since the bucket was relinquished.
+func (h *Holder) resetIfReclaimed() bool {
 	now := h.register.Last()
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -260,23 +260,23 @@ func (h *Holder) Reclaim(ctx context.Context) error {
 			return err
 		}
 		if there.Epoch == 0 {
-			return h.register.Record(ctx, last, tiering.Claim{Epoch: free, Token: token()})
+			return h.register.Record(ctx, last, tiering.Claim{Epoch: free, Token: newToken()})
 		}
 		free++
 	}
 }
 
-// grant sets the lease to end one period after began, unless began is within the objection period.
-func (h *Holder) grant(began time.Time) {
-	if began.Before(h.from) {
+// extendLease sets the lease to end one period after began, unless began is within the objection period.
+func (h *Holder) extendLease(began time.Time) {
+	if began.Before(h.notBefore) {
 		return
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.until = began.Add(h.wait)
+	h.leaseEnd = began.Add(h.wait)
 }
 
-func token() (t [16]byte) {
+func newToken() (t [16]byte) {
 	_, _ = rand.Read(t[:]) // never fails
 	return t
 }

@@ -154,7 +154,7 @@ func (p *process) advance() bool {
 	if !p.looking {
 		p.looking = true
 		go func() {
-			_ = p.Look(context.Background())
+			_ = p.Renew(context.Background())
 			p.resting <- true
 		}()
 	} else {
@@ -209,7 +209,7 @@ func (w *world) check(t *testing.T) string {
 func (w *world) writers() (names string) {
 	for _, l := range w.lines {
 		for _, p := range l.procs {
-			if !p.dead && p.May() == nil {
+			if !p.dead && p.CheckWritable() == nil {
 				names += l.name
 				break
 			}
@@ -241,7 +241,7 @@ func (w *world) want(t *testing.T, writers string) {
 }
 
 // Clones are started, rolled back, killed and partitioned at random. None may overwrite data it does not know about.
-func TestOneCopyWrites(t *testing.T) {
+func TestAtMostOneCloneWrites(t *testing.T) {
 	inv.Covers(t, "INV-T3", "INV-T7", "INV-D9")
 	wrote := map[string]int{}
 	for seed := range uint64(3000) {
@@ -286,7 +286,7 @@ func TestOneCopyWrites(t *testing.T) {
 	}
 }
 
-func TestOriginalGoesOn(t *testing.T) {
+func TestRunningClusterKeepsBucket(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	w := newWorld(7)
 	a := w.lines[0]
@@ -302,8 +302,8 @@ func TestOriginalGoesOn(t *testing.T) {
 	w.pass(t, 6*wait)
 	w.want(t, "A")
 	for _, p := range b.procs {
-		if !errors.Is(p.May(), ErrTaken) {
-			t.Errorf("a process of the copy: %v, want ErrTaken", p.May())
+		if !errors.Is(p.CheckWritable(), ErrTaken) {
+			t.Errorf("a process of the copy: %v, want ErrTaken", p.CheckWritable())
 		}
 		p.kill()
 	}
@@ -318,7 +318,7 @@ func TestOriginalGoesOn(t *testing.T) {
 }
 
 // A plain restart keeps the bucket.
-func TestSetBack(t *testing.T) {
+func TestRolledBackClusterCannotWrite(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	w := newWorld(8)
 	a := w.lines[0]
@@ -335,8 +335,8 @@ func TestSetBack(t *testing.T) {
 	p.kill()
 	p = old.start()
 	w.pass(t, 3*wait)
-	if w.want(t, ""); !errors.Is(p.May(), ErrTaken) {
-		t.Errorf("set back: %v, want ErrTaken", p.May())
+	if w.want(t, ""); !errors.Is(p.CheckWritable(), ErrTaken) {
+		t.Errorf("set back: %v, want ErrTaken", p.CheckWritable())
 	}
 	p.kill()
 	a.start()

@@ -19,10 +19,10 @@ import (
 // ownerNote is the content of the OWNER object, a notice for people who browse the bucket.
 const ownerNote = "Malachi, cluster %s. What lies in this folder is its records: nothing here may be changed or removed by hand, or by a lifecycle rule.\n"
 
-// brokersOf returns the brokers' RPC addresses, omitting this broker's if it is ephemeral.
-func (s *Service) brokersOf(st *root.State) (out []string) {
+// brokerAddresses returns the brokers' RPC addresses, omitting this broker's if it is ephemeral.
+func (s *Service) brokerAddresses(st *root.State) (out []string) {
 	for _, b := range st.Brokers {
-		if a := b.Addresses["rpc"]; a != "" && (b.ID != s.topics.Self || !s.cfg.PassingAddress) && !slices.Contains(out, a) {
+		if a := b.Addresses["rpc"]; a != "" && (b.ID != s.topics.Self || !s.cfg.EphemeralAddress) && !slices.Contains(out, a) {
 			out = append(out, a)
 		}
 	}
@@ -32,25 +32,25 @@ func (s *Service) brokersOf(st *root.State) (out []string) {
 
 func (s *Service) leadsCluster() bool { return s.topics.Bucket != "" && s.topics.LeadsCluster() }
 
-// settleCluster writes the cluster manifest and broker list to the default bucket if they changed. Only the leader of the first metadata shard does so.
-func (s *Service) settleCluster(ctx context.Context) error {
+// syncCluster writes the cluster manifest and broker list to the default bucket if they changed. Only the leader of the first metadata shard does so.
+func (s *Service) syncCluster(ctx context.Context) error {
 	st := s.topics.CachedState()
-	last, done := s.settler.cluster, written{version: st.PolicyVersion, to: st.Place(s.topics.Bucket), at: time.Now()}
+	last, done := s.syncer.cluster, manifestState{version: st.PolicyVersion, to: st.Place(s.topics.Bucket), at: time.Now()}
 	if !s.leadsCluster() {
 		return nil
 	}
-	same := last.version == done.version && last.to == done.to && slices.Equal(s.settler.brokers, s.brokersOf(st))
-	if since := done.at.Sub(last.at); same && since >= 0 && since < s.cfg.Again {
+	same := last.version == done.version && last.to == done.to && slices.Equal(s.syncer.brokers, s.brokerAddresses(st))
+	if since := done.at.Sub(last.at); same && since >= 0 && since < s.cfg.RewriteEvery {
 		return nil
 	}
 	b, err := s.buckets.Get(ctx, s.topics.Bucket)
 	if err != nil {
 		return err
 	}
-	if b.Writes.IsOpen(time.Now()) || s.buckets.Lost(b.URL) {
+	if b.Writes.IsOpen(time.Now()) || s.buckets.ClaimLost(b.URL) {
 		return nil
 	}
-	brokers, err := s.recordBrokers(ctx, b)
+	brokers, err := s.writeBrokers(ctx, b)
 	if err == nil {
 		err = s.putCluster(ctx, b, st)
 	}
@@ -58,22 +58,22 @@ func (s *Service) settleCluster(ctx context.Context) error {
 		b.Writes.Trip(time.Now(), err)
 		return err
 	}
-	s.settler.cluster, s.settler.brokers = done, brokers
+	s.syncer.cluster, s.syncer.brokers = done, brokers
 	return nil
 }
 
-// recordBrokers writes the brokers' addresses to a bucket and returns them.
-func (s *Service) recordBrokers(ctx context.Context, b *buckets.Bucket) ([]string, error) {
+// writeBrokers writes the brokers' addresses to a bucket and returns them.
+func (s *Service) writeBrokers(ctx context.Context, b *buckets.Bucket) ([]string, error) {
 	st, err := s.deps.ControlPlane.ReadState(ctx) // the object is overwritten, so a deposed leader must not use cached state
 	if err != nil {
 		return nil, err
 	}
-	brokers := s.brokersOf(st)
+	brokers := s.brokerAddresses(st)
 	return brokers, manifest.WriteBrokers(ctx, b, s.buckets.Cluster, brokers)
 }
 
 func (s *Service) putCluster(ctx context.Context, b *buckets.Bucket, st *root.State) error {
-	_, err := b.Put(ctx, tiering.Owner(s.buckets.Cluster), objectstore.ContentOf(fmt.Appendf(nil, ownerNote, s.buckets.Cluster)), objectstore.PutOptions{IfAbsent: true})
+	_, err := b.Put(ctx, tiering.OwnerKey(s.buckets.Cluster), objectstore.ContentOf(fmt.Appendf(nil, ownerNote, s.buckets.Cluster)), objectstore.PutOptions{IfAbsent: true})
 	if err != nil && !errors.Is(err, objectstore.ErrExists) {
 		return err
 	}

@@ -19,17 +19,17 @@ import (
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 
-// groupsEvery is the minimum time between backups of a topic's consumer groups. Each backup costs a request per consumed topic.
-const groupsEvery = 30 * time.Second
+// groupBackupInterval is the minimum time between backups of a topic's consumer groups. Each backup costs a request per consumed topic.
+const groupBackupInterval = 30 * time.Second
 
-// groupsLook is how often consumer groups are checked for changes.
-const groupsLook = 5 * time.Second
+// groupPollInterval is how often consumer groups are checked for changes.
+const groupPollInterval = 5 * time.Second
 
 // keepGroups is the number of backups kept, for concurrent readers and in case the latest is corrupt.
 const keepGroups = 2
 
-// places is the latest known backup of a topic's consumer groups.
-type places struct {
+// groupBackup is the latest known backup of a topic's consumer groups.
+type groupBackup struct {
 	to      root.Place
 	version uint64 // 0 if there is no backup and no group
 	at      time.Time
@@ -37,8 +37,8 @@ type places struct {
 	changed bool                      // since the backup
 }
 
-// tells reports whether the backup has g's current position.
-func (p *places) tells(g controlplane.NamedGroup) bool {
+// isCurrent reports whether the backup has g's current position.
+func (p *groupBackup) isCurrent(g controlplane.NamedGroup) bool {
 	i, there := slices.BinarySearchFunc(p.groups, g.Name, func(old controlplane.NamedGroup, name string) int { return strings.Compare(old.Name, name) })
 	if !there {
 		return false
@@ -48,13 +48,13 @@ func (p *places) tells(g controlplane.NamedGroup) bool {
 		slices.EqualFunc(old.Positions, g.Positions, func(a, b group.Position) bool { return a.Position == b.Position })
 }
 
-// lookAtGroups queues the topics whose consumer groups differ from their backup.
-func (s *Service) lookAtGroups(ctx context.Context, running *sync.WaitGroup) {
-	u := &s.settler
-	if since := time.Since(u.looked); since >= 0 && since < groupsLook {
+// enqueueChangedGroups queues the topics whose consumer groups differ from their backup.
+func (s *Service) enqueueChangedGroups(ctx context.Context, running *sync.WaitGroup) {
+	u := &s.syncer
+	if since := time.Since(u.lastGroupPoll); since >= 0 && since < groupPollInterval {
 		return
 	}
-	u.looked = time.Now()
+	u.lastGroupPoll = time.Now()
 	count, due := map[storage.TopicUID]int{}, map[storage.TopicUID]bool{}
 	u.mu.Lock()
 	for _, vnode := range s.topics.Vnodes() {
@@ -64,7 +64,7 @@ func (s *Service) lookAtGroups(ctx context.Context, running *sync.WaitGroup) {
 		s.deps.ControlPlane.CachedGroups(vnode, func(g controlplane.NamedGroup) bool {
 			uid := g.Topic.UID
 			count[uid]++
-			if p := u.groups[uid]; p == nil || !p.tells(g) {
+			if p := u.groups[uid]; p == nil || !p.isCurrent(g) {
 				due[uid] = true
 			}
 			return true
@@ -80,25 +80,25 @@ func (s *Service) lookAtGroups(ctx context.Context, running *sync.WaitGroup) {
 	for uid := range due {
 		t := s.topics.Active(uid)
 		if t == nil {
-			s.settler.forget(uid)
+			s.syncer.forgetTopic(uid)
 		} else if p := s.topics.Policy(t); p.Tiering {
-			s.settleSoon(ctx, uid, s.topics.Place(p.Bucket), running)
+			s.enqueueSync(ctx, uid, s.topics.Place(p.Bucket), running)
 		}
 	}
 }
 
-// settleGroups backs up a topic's consumer groups to its policy's bucket, if they changed and a backup is due.
-func (s *Service) settleGroups(ctx context.Context, t *metadata.Topic) error {
+// syncGroups backs up a topic's consumer groups to its policy's bucket, if they changed and a backup is due.
+func (s *Service) syncGroups(ctx context.Context, t *metadata.Topic) error {
 	p := s.topics.Policy(t)
-	if !p.Tiering || s.buckets.Lost(p.Bucket) {
+	if !p.Tiering || s.buckets.ClaimLost(p.Bucket) {
 		return nil
 	}
 	now, to, last := time.Now(), s.topics.Place(p.Bucket), uint64(0)
-	u := &s.settler
+	u := &s.syncer
 	u.mu.Lock()
 	if known := u.groups[t.UID]; known != nil && known.to == to {
 		since := now.Sub(known.at)
-		if since >= 0 && since < s.cfg.Again && (!known.changed || since < groupsEvery) {
+		if since >= 0 && since < s.cfg.RewriteEvery && (!known.changed || since < groupBackupInterval) {
 			u.mu.Unlock()
 			return nil
 		}
@@ -109,7 +109,7 @@ func (s *Service) settleGroups(ctx context.Context, t *metadata.Topic) error {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if delete(u.groups, t.UID); err == nil {
-		u.groups[t.UID] = &places{to: to, version: version, at: now, groups: groups}
+		u.groups[t.UID] = &groupBackup{to: to, version: version, at: now, groups: groups}
 	}
 	return err
 }
@@ -120,8 +120,8 @@ func (s *Service) putGroups(ctx context.Context, to root.Place, t *metadata.Topi
 	if err != nil {
 		return 0, nil, err
 	}
-	read := func() (out []manifest.GroupPlace, err error) {
-		groups, out, err = s.places(ctx, t)
+	read := func() (out []manifest.GroupPosition, err error) {
+		groups, out, err = s.readGroupPositions(ctx, t)
 		return out, err
 	}
 	for range 3 { // the coordinator and a flush may write concurrently
@@ -133,13 +133,13 @@ func (s *Service) putGroups(ctx context.Context, to root.Place, t *metadata.Topi
 	if err != nil {
 		return 0, nil, fmt.Errorf("back up consumer groups: %w", err)
 	}
-	s.dropGroups(ctx, b, t.UID, version)
+	s.deleteOldGroupBackup(ctx, b, t.UID, version)
 	return version, groups, nil
 }
 
-// dropGroups deletes the backup keepGroups versions back. The sweep removes any leftovers.
-func (s *Service) dropGroups(ctx context.Context, b *buckets.Bucket, topic storage.TopicUID, version uint64) {
-	if version <= keepGroups || s.topics.Clock() != "" {
+// deleteOldGroupBackup deletes the backup keepGroups versions back. The sweep removes any leftovers.
+func (s *Service) deleteOldGroupBackup(ctx context.Context, b *buckets.Bucket, topic storage.TopicUID, version uint64) {
+	if version <= keepGroups || s.topics.ClockFault() != "" {
 		return
 	}
 	old := manifest.Ref{Cluster: s.buckets.Cluster, Topic: topic, Version: version - keepGroups, Groups: true}
@@ -148,8 +148,8 @@ func (s *Service) dropGroups(ctx context.Context, b *buckets.Bucket, topic stora
 	}
 }
 
-// places reads a topic's consumer groups and converts them to manifest form.
-func (s *Service) places(ctx context.Context, t *metadata.Topic) (groups []controlplane.NamedGroup, out []manifest.GroupPlace, err error) {
+// readGroupPositions reads a topic's consumer groups and converts them to manifest form.
+func (s *Service) readGroupPositions(ctx context.Context, t *metadata.Topic) (groups []controlplane.NamedGroup, out []manifest.GroupPosition, err error) {
 	groups, _, err = s.deps.ControlPlane.ReadGroups(ctx, t.Name, "", "", math.MaxInt)
 	if err != nil {
 		return nil, nil, err
@@ -158,7 +158,7 @@ func (s *Service) places(ctx context.Context, t *metadata.Topic) (groups []contr
 		if g.Topic.UID != t.UID {
 			return nil, nil, fmt.Errorf("topic %s was deleted and recreated: %w", t.Name, storage.ErrTopicNotFound)
 		}
-		out = append(out, PlaceOf(g.Name, g.Group))
+		out = append(out, PositionOf(g.Name, g.Group))
 	}
 	if level := s.topics.CachedState().Level; level < manifest.LevelChunks && manifest.NeedsChunks(out) {
 		tooLow := &controlplane.LevelError{Needs: manifest.LevelChunks, Cluster: level}
@@ -167,9 +167,9 @@ func (s *Service) places(ctx context.Context, t *metadata.Topic) (groups []contr
 	return groups, out, nil
 }
 
-// PlaceOf converts a group's committed position to its manifest form.
-func PlaceOf(name string, g *group.Group) manifest.GroupPlace {
+// PositionOf converts a group's committed position to its manifest form.
+func PositionOf(name string, g *group.Group) manifest.GroupPosition {
 	f := group.SelectPositions(g, func(*group.Position) bool { return true })
 	at := manifest.Group{Name: name, Generation: g.Generation, Frontier: f}
-	return manifest.GroupPlace{Group: at, Committed: g.Committed}
+	return manifest.GroupPosition{Group: at, Committed: g.Committed}
 }

@@ -22,10 +22,10 @@ import (
 
 // Config of a Service.
 type Config struct {
-	// PassingAddress is set if the broker's RPC address changes on restart and must not be published.
-	PassingAddress bool
-	// Again is the interval for rewriting unchanged manifests, in case the store has lost them.
-	Again time.Duration
+	// EphemeralAddress is set if the broker's RPC address changes on restart and must not be published.
+	EphemeralAddress bool
+	// RewriteEvery is the interval for rewriting unchanged manifests, in case the store has lost them.
+	RewriteEvery time.Duration
 }
 
 // ControlPlane provides linearizable reads, so that a deposed leader cannot write different content under the same version.
@@ -42,9 +42,9 @@ type Deps struct {
 	Topics       *topics.View
 	Buckets      *buckets.Buckets
 	ControlPlane ControlPlane
-	// Told is called after a topic's manifests are synced. start returns a range's start offset according to a bucket's manifest, or 0 if unknown.
-	Told   func(ctx context.Context, t *metadata.Topic, start func(bucket string, r storage.RangeID) storage.Offset) error
-	Logger *slog.Logger
+	// OnSynced is called after a topic's manifests are synced. start returns a range's start offset according to a bucket's manifest, or 0 if unknown.
+	OnSynced func(ctx context.Context, t *metadata.Topic, start func(bucket string, r storage.RangeID) storage.Offset) error
+	Logger   *slog.Logger
 }
 
 // Service writes the manifests that this broker is responsible for.
@@ -54,13 +54,13 @@ type Service struct {
 	log     *slog.Logger
 	topics  *topics.View
 	buckets *buckets.Buckets
-	settler settler
+	syncer  syncer
 }
 
 // New returns the service. It does no I/O.
 func New(cfg Config, deps Deps) *Service {
 	return &Service{
 		cfg: cfg, deps: deps, log: deps.Logger, topics: deps.Topics, buckets: deps.Buckets,
-		settler: settler{queues: map[root.Place]*queue{}, topics: map[storage.TopicUID]*settling{}, written: map[storage.TopicUID]map[root.Place]written{}, groups: map[storage.TopicUID]*places{}},
+		syncer: syncer{queues: map[root.Place]*queue{}, topics: map[storage.TopicUID]*syncState{}, written: map[storage.TopicUID]map[root.Place]manifestState{}, groups: map[storage.TopicUID]*groupBackup{}},
 	}
 }

@@ -18,7 +18,7 @@ import (
 func (s *Service) CheckMerged(ctx context.Context, b *buckets.Bucket) error {
 	uids, _, err := manifest.Topics(ctx, b, s.buckets.Cluster)
 	if err != nil {
-		return buckets.Error(err)
+		return buckets.ToStorageError(err)
 	}
 	for _, uid := range uids {
 		t := s.topics.Active(uid)
@@ -30,7 +30,7 @@ func (s *Service) CheckMerged(ctx context.Context, b *buckets.Bucket) error {
 			continue // no restore can use it either
 		}
 		if err != nil {
-			return buckets.Error(err)
+			return buckets.ToStorageError(err)
 		}
 		t, err = s.deps.ControlPlane.ReadTopic(ctx, t.Name)
 		if err != nil && !errors.Is(err, storage.ErrTopicNotFound) {

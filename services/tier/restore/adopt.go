@@ -29,7 +29,7 @@ func (s *Service) needsSource(was *metadata.Segment) bool {
 }
 
 // Adopt copies a restored topic's objects into this cluster's bucket, so that the topic no longer depends on its source. It can be resumed, and skips corrupt or missing objects. Errors: storage.ErrTopicNotFound, ErrInvalid (no destination bucket), ErrConflict (tiering is paused, or a concurrent adoption), ErrCorrupt (objects were skipped), ErrUnavailable.
-func (s *Service) Adopt(ctx context.Context, name string, told func(Adopted)) error {
+func (s *Service) Adopt(ctx context.Context, name string, progress func(Adopted)) error {
 	t, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 	if err == nil {
 		_, err = s.deps.ControlPlane.ReadState(ctx) // the refusals below are final
@@ -38,7 +38,7 @@ func (s *Service) Adopt(ctx context.Context, name string, told func(Adopted)) er
 		return err
 	}
 	var foreign []*metadata.Segment
-	for seg := range topics.Closed(t) {
+	for seg := range topics.SealedSegments(t) {
 		if seg.Object != nil && seg.Object.Origin != nil && seg.DeleteTime() == 0 {
 			foreign = append(foreign, seg)
 		}
@@ -72,8 +72,8 @@ func (s *Service) Adopt(ctx context.Context, name string, told func(Adopted)) er
 		done.Segments++
 		done.Left--
 		done.Bytes += seg.Object.Bytes
-		if told != nil {
-			told(done)
+		if progress != nil {
+			progress(done)
 		}
 	}
 	if len(bad) > 0 {

@@ -66,12 +66,12 @@ func Clusters(ctx context.Context, b objectstore.Bucket) (out []storage.ClusterI
 
 // Gather reads a topic's input for Plan. A failed read is an error, not a hole, unless src.WithoutUnreachable is set. Errors: manifest.Newest's, objectstore's, or *Unreachable.
 func Gather(ctx context.Context, src Source, m *manifest.Topic) (Input, error) {
-	in := Input{Manifest: m, UID: m.UID, Name: m.Name, Away: map[string]bool{}}
+	in := Input{Manifest: m, UID: m.UID, Name: m.Name, Unreachable: map[string]bool{}}
 	here, more, err := listObjects(ctx, src, m)
 	if err != nil {
 		return in, err
 	}
-	in.More = more
+	in.Unlisted = more
 	places := map[string]string{}
 	for i := range m.Ranges {
 		r := &m.Ranges[i]
@@ -81,16 +81,16 @@ func Gather(ctx context.Context, src Source, m *manifest.Topic) (Input, error) {
 				continue
 			}
 			key := m.ObjectKey(r.ID, s, s.Object.Attempt, s.Object.Origin)
-			if holds(here[key], s) {
+			if hasAllRecords(here[key], s) {
 				places[key] = src.URL
 				continue
 			}
-			if places[key], err = locate(ctx, src, in.Away, key, s); err != nil {
+			if places[key], err = locateObject(ctx, src, in.Unreachable, key, s); err != nil {
 				return in, fmt.Errorf("object %s of topic %s: %w", key, m.Name, err)
 			}
 		}
 	}
-	in.Have = func(r storage.RangeID, s *manifest.Segment) string {
+	in.Locate = func(r storage.RangeID, s *manifest.Segment) string {
 		return places[m.ObjectKey(r, s, s.Object.Attempt, s.Object.Origin)]
 	}
 	return in, nil
@@ -110,13 +110,13 @@ func listObjects(ctx context.Context, src Source, m *manifest.Topic) (here map[s
 		}
 	}
 	here = map[string]int64{}
-	err = objectstore.Each(ctx, src.Bucket, tiering.OfTopic(m.Cluster, m.UID), func(o objectstore.Info) error {
+	err = objectstore.Each(ctx, src.Bucket, tiering.TopicPrefix(m.Cluster, m.UID), func(o objectstore.Info) error {
 		here[o.Key] = o.Size
 		n, err := tiering.ParseKey(m.Cluster, o.Key)
-		if err != nil || named[o.Key] || below(m, n, known) {
+		if err != nil || named[o.Key] || isDeletedSegment(m, n, known) {
 			return nil
 		}
-		found, err := read(ctx, src.Bucket, o, n)
+		found, err := readObjectInfo(ctx, src.Bucket, o, n)
 		if errors.Is(err, storage.ErrCorrupt) {
 			return nil // an abandoned upload or corruption; Plan reports the hole
 		}
@@ -130,22 +130,22 @@ func listObjects(ctx context.Context, src Source, m *manifest.Topic) (here map[s
 	return here, more, nil
 }
 
-// holds reports whether an object of this size can hold all of a segment's records. A truncated footer can be rebuilt.
-func holds(size int64, s *manifest.Segment) bool {
+// hasAllRecords reports whether an object of this size can hold all of a segment's records. A truncated footer can be rebuilt.
+func hasAllRecords(size int64, s *manifest.Segment) bool {
 	return size == int64(s.Object.Bytes) || size < int64(s.Object.Bytes) && size >= int64(s.Bytes)
 }
 
-// below reports whether n names a segment that its range once had and has since deleted.
-func below(m *manifest.Topic, n tiering.Name, known map[storage.SegmentID]bool) bool {
+// isDeletedSegment reports whether n names a segment that its range once had and has since deleted.
+func isDeletedSegment(m *manifest.Topic, n tiering.Name, known map[storage.SegmentID]bool) bool {
 	r := m.Range(n.Segment.Range)
 	return r != nil && !known[n.Segment] && n.Segment.Seq < r.NextSegment
 }
 
-// locate looks for an unlisted object with HEAD, first in the source and then in its recorded bucket. It returns the bucket's URL, or "" if not found.
-func locate(ctx context.Context, src Source, away map[string]bool, key string, s *manifest.Segment) (string, error) {
+// locateObject looks for an unlisted object with HEAD, first in the source and then in its recorded bucket. It returns the bucket's URL, or "" if not found.
+func locateObject(ctx context.Context, src Source, away map[string]bool, key string, s *manifest.Segment) (string, error) {
 	o := s.Object
 	info, err := src.Bucket.Head(ctx, key)
-	if err == nil && holds(info.Size, s) {
+	if err == nil && hasAllRecords(info.Size, s) {
 		return src.URL, nil
 	}
 	if err != nil && !errors.Is(err, objectstore.ErrNotFound) {
@@ -160,7 +160,7 @@ func locate(ctx context.Context, src Source, away map[string]bool, key string, s
 	}
 	switch {
 	case errors.Is(err, errRefused):
-	case err == nil && holds(info.Size, s):
+	case err == nil && hasAllRecords(info.Size, s):
 		return url, nil
 	case err == nil, errors.Is(err, objectstore.ErrNotFound), errors.Is(err, objectstore.ErrNoBucket), errors.Is(err, storage.ErrInvalid):
 		return "", nil // the URL may be obsolete
@@ -173,8 +173,8 @@ func locate(ctx context.Context, src Source, away map[string]bool, key string, s
 	return "", nil
 }
 
-// read reads an object's header and footer. It returns storage.ErrCorrupt unless the object is the complete segment n.
-func read(ctx context.Context, b objectstore.Bucket, o objectstore.Info, n tiering.Name) (Object, error) {
+// readObjectInfo reads an object's header and footer. It returns storage.ErrCorrupt unless the object is the complete segment n.
+func readObjectInfo(ctx context.Context, b objectstore.Bucket, o objectstore.Info, n tiering.Name) (Object, error) {
 	f := buckets.NewFile(ctx, b, o.Key, o.Size)
 	h, raw, err := segment.ReadHeader(f)
 	if err != nil {

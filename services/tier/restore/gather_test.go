@@ -68,7 +68,7 @@ func TestOpenAs(t *testing.T) {
 	}
 }
 
-func TestShortObject(t *testing.T) {
+func TestTruncatedObjectIsReadable(t *testing.T) {
 	id := storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{7}}, Seq: 3}
 	made := segmenttest.Build(t, id, 50, 400)
 	known, _, err := segment.ReadHeader(bytes.NewReader(made.File))
@@ -96,7 +96,7 @@ func TestShortObject(t *testing.T) {
 }
 
 // This holds whether or not a manifest mentions the object.
-func TestShortObjectIsFound(t *testing.T) {
+func TestObjectWithTruncatedFooterIsRestored(t *testing.T) {
 	id := storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{7}}, Seq: 3}
 	made := segmenttest.Build(t, id, 50, 4)
 	size, cluster := int64(len(made.File)), storage.ClusterID{9}
@@ -112,14 +112,14 @@ func TestShortObjectIsFound(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if at := in.Have(id.Range, &seg); (at == "here") != found {
+		if at := in.Locate(id.Range, &seg); (at == "here") != found {
 			t.Errorf("%d of %d bytes: found at %q", left, size, at)
 		}
 		elsewhere := Source{Bucket: memstore.New(memstore.Config{}), URL: "new", Open: func(context.Context, string) (objectstore.Bucket, string, error) { return s, "old", nil }}
 		if in, err = Gather(t.Context(), elsewhere, m); err != nil {
 			t.Fatal(err)
 		}
-		if at := in.Have(id.Range, &seg); (at == "old") != found {
+		if at := in.Locate(id.Range, &seg); (at == "old") != found {
 			t.Errorf("%d of %d bytes, in another bucket: found at %q", left, size, at)
 		}
 		m.Ranges[0].Segments, m.Ranges[0].NextSegment = nil, 3
@@ -127,8 +127,8 @@ func TestShortObjectIsFound(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if named := left-made.Bytes >= 40; named != (len(in.More) == 1) || named && (in.More[0].Size != size || in.More[0].Digest != made.Digest) {
-			t.Errorf("%d of %d bytes, in no manifest: %+v", left, size, in.More)
+		if named := left-made.Bytes >= 40; named != (len(in.Unlisted) == 1) || named && (in.Unlisted[0].Size != size || in.Unlisted[0].Digest != made.Digest) {
+			t.Errorf("%d of %d bytes, in no manifest: %+v", left, size, in.Unlisted)
 		}
 	}
 }

@@ -25,7 +25,7 @@ const versionLeap = 1 << 24
 // Disk reads the surviving broker's replicas, as *rangelog.Store does.
 type Disk interface {
 	Info(storage.SegmentID) (rangelog.Info, error)
-	Prefix(id storage.SegmentID, limit storage.End) (have rangelog.Recorded, fault, err error)
+	ValidPrefix(id storage.SegmentID, limit storage.End) (have rangelog.Recorded, fault, err error)
 }
 
 // Survivor describes the broker on which a cluster is recovered.
@@ -143,7 +143,7 @@ func (m *merger) mergeRoot() (*root.State, error) {
 	st.PolicyVersion = m.nextVersion(st.PolicyVersion)
 	st.Buckets = slices.Clone(old.Buckets)
 	for i, b := range m.buckets {
-		c := b.claim.Stands()
+		c := b.claim.Confirmed()
 		if b.err != nil || m.diverged {
 			// The bucket may hold what this metadata lacks. A token that it does
 			// not have stops brokers from writing or deleting there.
@@ -240,9 +240,9 @@ func (m *merger) renameTopic(v *metadata.View, b *metadata.Rebuild, t metadata.T
 
 // mergeGroups gives each group its latest commit, and counts those that come from
 // a bucket. Members are removed: their assignments may be lost.
-func (m *merger) mergeGroups(v *metadata.View, b *metadata.Rebuild, t *metadata.Topic, saved []manifest.GroupPlace) int {
-	latest, added := map[string]manifest.GroupPlace{}, map[string]bool{}
-	put := func(g manifest.GroupPlace) bool {
+func (m *merger) mergeGroups(v *metadata.View, b *metadata.Rebuild, t *metadata.Topic, saved []manifest.GroupPosition) int {
+	latest, added := map[string]manifest.GroupPosition{}, map[string]bool{}
+	put := func(g manifest.GroupPosition) bool {
 		change := restoreGroup(g)
 		change.Generation = max(g.Generation, latest[g.Name].Generation)
 		if err := b.PutGroup(metadata.GroupID{Topic: t.UID, Name: g.Name}, &change); err != nil {
@@ -253,7 +253,7 @@ func (m *merger) mergeGroups(v *metadata.View, b *metadata.Rebuild, t *metadata.
 		return true
 	}
 	v.GroupsOf(t.UID, "", "", func(name string, g *group.Group) bool {
-		put(manifests.PlaceOf(name, g))
+		put(manifests.PositionOf(name, g))
 		return true
 	})
 	for _, g := range saved {

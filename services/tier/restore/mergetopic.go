@@ -28,12 +28,12 @@ func (m *merger) mergeTopic(own *metadata.Topic, found *backup) (_ *metadata.Top
 		t.MetaVersion = m.nextVersion(state.MetaVersion)
 		return &t, Addition{Deleted: true}, nil
 	}
-	plan, err := Plan(Input{Manifest: state, More: found.more, Have: trustManifest(found.more),
+	plan, err := Plan(Input{Manifest: state, Unlisted: found.more, Locate: trustManifest(found.more),
 		Timeline: m.Timeline, UID: state.UID, Name: state.Name})
 	if err != nil {
 		return nil, added, err
 	}
-	t, ranges := recordOf(plan)
+	t, ranges := toMetadata(plan)
 	if added.New = own == nil; added.New {
 		t.State = metadata.TopicActive
 		t.Nonce = m.Nonce
@@ -58,7 +58,7 @@ func (m *merger) mergeTopic(own *metadata.Topic, found *backup) (_ *metadata.Top
 		}
 	}
 	t = t.WithRecoveredRanges(ranges, m.Now)
-	if err := manifests.Of(state.Cluster, t).Check(); err != nil {
+	if err := manifests.FromTopic(state.Cluster, t).Check(); err != nil {
 		return nil, added, fmt.Errorf("topic %s: %w", t.Name, err)
 	}
 	return t, added, nil
@@ -265,7 +265,7 @@ func (m *merger) attachReplica(seg *metadata.Segment, limit storage.End) (metada
 	if info, err := m.Disk.Info(seg.ID); err == nil && info.Base != seg.Base {
 		return none, nil
 	}
-	have, _, err := m.Disk.Prefix(seg.ID, limit)
+	have, _, err := m.Disk.ValidPrefix(seg.ID, limit)
 	if err != nil && !errors.Is(err, storage.ErrUnknownSegment) {
 		return none, err
 	}

@@ -41,19 +41,19 @@ func indexObjects(all []Object) map[storage.SegmentID]Object {
 // Input is what a plan is made from.
 type Input struct {
 	Manifest *manifest.Topic
-	// Have returns the URL of the bucket that now holds a manifest segment's object, or "" if it is missing.
-	Have func(r storage.RangeID, s *manifest.Segment) (bucket string)
-	// Away holds the URLs of the buckets that could not be accessed.
-	Away map[string]bool
-	// More holds objects that the manifest does not mention, usually uploaded after it was written.
-	More []Object
+	// Locate returns the URL of the bucket that now holds a manifest segment's object, or "" if it is missing.
+	Locate func(r storage.RangeID, s *manifest.Segment) (bucket string)
+	// Unreachable holds the URLs of the buckets that could not be accessed.
+	Unreachable map[string]bool
+	// Unlisted holds objects that the manifest does not mention, usually uploaded after it was written.
+	Unlisted []Object
 	// Timeline is a new random timeline for the successor ranges.
 	Timeline storage.Timeline
 	// UID and Name of the restored topic. The manifest's own, or new ones.
 	UID  storage.TopicUID
 	Name string
 	// Groups holds the backed-up consumer group positions.
-	Groups []manifest.GroupPlace
+	Groups []manifest.GroupPosition
 }
 
 // Hole is a span of offsets that cannot be restored.
@@ -73,7 +73,7 @@ type Topic struct {
 	Offsets  uint64 // that can be read
 	Bytes    uint64 // of their objects
 	// Groups holds the consumer group positions, mapped to the restored topic. They may point past the restored data or into lost ranges.
-	Groups []manifest.GroupPlace
+	Groups []manifest.GroupPosition
 }
 
 type planner struct {
@@ -91,8 +91,8 @@ func Plan(in Input) (*Topic, error) {
 	}
 	state := *m
 	state.UID, state.Name, state.State, state.MetaVersion, state.Ranges = in.UID, in.Name, manifest.TopicActive, 1, nil
-	p := planner{in: in, out: &Topic{State: &state}, more: indexObjects(in.More)}
-	for _, o := range in.More {
+	p := planner{in: in, out: &Topic{State: &state}, more: indexObjects(in.Unlisted)}
+	for _, o := range in.Unlisted {
 		if m.Range(o.Name.Segment.Range) == nil {
 			p.out.Holes = append(p.out.Holes, Hole{Range: o.Name.Segment.Range, From: o.Name.Base, To: o.End, Why: "its range is newer than the manifest"})
 		}
@@ -100,7 +100,7 @@ func Plan(in Input) (*Topic, error) {
 	var next []manifest.Range
 	for i := range m.Ranges {
 		p.from = &m.Ranges[i]
-		r := p.rangeOf()
+		r := p.planRange()
 		if !p.from.State.Closed() && r.State.Closed() {
 			r.Restored = true
 			next = append(next, p.successor(&r, len(next)))
@@ -131,19 +131,19 @@ func (p *planner) successor(r *manifest.Range, seq int) manifest.Range {
 	}
 }
 
-// own maps a range ID from the manifest to the restored topic.
-func (p *planner) own(id storage.RangeID) storage.RangeID {
+// withNewUID maps a range ID from the manifest to the restored topic.
+func (p *planner) withNewUID(id storage.RangeID) storage.RangeID {
 	id.Topic = p.in.UID
 	return id
 }
 
-// rangeOf returns the current range with its restorable segments.
-func (p *planner) rangeOf() manifest.Range {
+// planRange returns the current range with its restorable segments.
+func (p *planner) planRange() manifest.Range {
 	from := p.from
 	r := *from
-	r.ID, r.Segments, r.Parents = p.own(from.ID), nil, slices.Clone(from.Parents)
+	r.ID, r.Segments, r.Parents = p.withNewUID(from.ID), nil, slices.Clone(from.Parents)
 	for i := range r.Parents {
-		r.Parents[i].Range = p.own(r.Parents[i].Range)
+		r.Parents[i].Range = p.withNewUID(r.Parents[i].Range)
 	}
 	end := storage.EndBefore(from.Start)
 	for i := range from.Segments {
@@ -152,13 +152,13 @@ func (p *planner) rangeOf() manifest.Range {
 		case s.State != manifest.SegmentSealed || s.End <= storage.EndBefore(from.Start):
 			continue // open, abandoned or deleted
 		case s.HasData():
-			p.place(&s)
+			p.planSegment(&s)
 		}
 		r.Segments = append(r.Segments, s)
 		end = s.End
 	}
 	if !from.State.Closed() {
-		end = p.goOn(&r, end)
+		end = p.appendUnlisted(&r, end)
 		r.State = manifest.RangeSealed
 	}
 	r.SealedEnd = end
@@ -168,12 +168,12 @@ func (p *planner) rangeOf() manifest.Range {
 	return r
 }
 
-// place attaches a segment's object, or records a hole if there is none.
-func (p *planner) place(s *manifest.Segment) {
+// planSegment attaches a segment's object, or records a hole if there is none.
+func (p *planner) planSegment(s *manifest.Segment) {
 	id := storage.SegmentID{Range: p.from.ID, Seq: s.Seq}
 	if s.Object != nil {
-		if bucket := p.in.Have(p.from.ID, s); bucket != "" {
-			p.keep(s, bucket, s.Object.Attempt, s.Object.Bytes, s.Object.Time, s.Object.Origin)
+		if bucket := p.in.Locate(p.from.ID, s); bucket != "" {
+			p.attachObject(s, bucket, s.Object.Attempt, s.Object.Bytes, s.Object.Time, s.Object.Origin)
 			return
 		}
 	}
@@ -183,24 +183,24 @@ func (p *planner) place(s *manifest.Segment) {
 		if s.Loss != nil {
 			at = max(at, s.Loss.Time+1) // the object already reflects the loss
 		}
-		p.keep(s, o.Bucket, o.Name.Attempt, uint64(o.Size), at, manifest.Origin{})
+		p.attachObject(s, o.Bucket, o.Name.Attempt, uint64(o.Size), at, manifest.Origin{})
 		return
 	}
 	why := "it was never uploaded"
 	switch {
-	case s.Object != nil && p.in.Away[s.Object.Bucket]:
+	case s.Object != nil && p.in.Unreachable[s.Object.Bucket]:
 		why = "its object is in bucket " + s.Object.Bucket + ", which is not accessible"
 	case s.Object != nil:
 		why = "its object is not in the bucket: " + p.in.Manifest.ObjectKey(p.from.ID, s, s.Object.Attempt, s.Object.Origin)
 	case found:
 		why = "its object does not match the manifest"
 	}
-	p.hole(s.Base, s.End, why)
+	p.addHole(s.Base, s.End, why)
 	s.Object, s.Loss = nil, &manifest.Loss{From: s.Base, CountUnknown: s.Loss != nil && s.Loss.CountUnknown}
 }
 
-// keep sets a segment's object, which keeps the key of the cluster that wrote it, and updates the totals.
-func (p *planner) keep(s *manifest.Segment, bucket string, attempt uint32, bytes uint64, at storage.Time, origin manifest.Origin) {
+// attachObject sets a segment's object, which keeps the key of the cluster that wrote it, and updates the totals.
+func (p *planner) attachObject(s *manifest.Segment, bucket string, attempt uint32, bytes uint64, at storage.Time, origin manifest.Origin) {
 	if origin.IsZero() {
 		origin = manifest.Origin{Cluster: p.in.Manifest.Cluster, Topic: p.in.Manifest.UID}
 	}
@@ -211,12 +211,12 @@ func (p *planner) keep(s *manifest.Segment, bucket string, attempt uint32, bytes
 	p.out.Offsets += uint64(end.Next() - max(s.Base, p.from.Start))
 }
 
-func (p *planner) hole(from storage.Offset, to storage.End, why string) {
+func (p *planner) addHole(from storage.Offset, to storage.End, why string) {
 	p.out.Holes = append(p.out.Holes, Hole{Range: p.from.ID, From: from, To: to, Why: why})
 }
 
-// goOn extends an unsealed range with the objects uploaded after the manifest, and returns its new end. Gaps between them become holes.
-func (p *planner) goOn(r *manifest.Range, end storage.End) storage.End {
+// appendUnlisted extends an unsealed range with the objects uploaded after the manifest, and returns its new end. Gaps between them become holes.
+func (p *planner) appendUnlisted(r *manifest.Range, end storage.End) storage.End {
 	var more []Object
 	for id, o := range p.more {
 		if id.Range == p.from.ID && storage.EndBefore(o.Name.Base) >= end && o.End > end {
@@ -231,16 +231,16 @@ func (p *planner) goOn(r *manifest.Range, end storage.End) storage.End {
 		}
 		missing := storage.EndBefore(o.Name.Base) > end
 		if int64(seq) <= last || storage.EndBefore(o.Name.Base) < end || missing && int64(seq) < last+2 {
-			p.hole(o.Name.Base, o.End, "object does not continue the manifest's segments: "+o.Name.Key(p.in.Manifest.Cluster))
+			p.addHole(o.Name.Base, o.End, "object does not continue the manifest's segments: "+o.Name.Key(p.in.Manifest.Cluster))
 			continue
 		}
 		if missing {
-			p.hole(end.Next(), storage.EndBefore(o.Name.Base), "segments between were not uploaded")
+			p.addHole(end.Next(), storage.EndBefore(o.Name.Base), "segments between were not uploaded")
 			r.Segments = append(r.Segments, manifest.Segment{Seq: seq - 1, State: manifest.SegmentSealed, Base: end.Next(), End: storage.EndBefore(o.Name.Base),
 				SealTime: o.Sealed, Loss: &manifest.Loss{From: end.Next()}})
 		}
 		s := manifest.Segment{Seq: seq, State: manifest.SegmentSealed, Base: o.Name.Base, End: o.End, Bytes: o.Bytes, Digest: o.Digest, SealTime: o.Sealed, Attempt: o.Name.Attempt}
-		p.keep(&s, o.Bucket, o.Name.Attempt, uint64(o.Size), o.Sealed, manifest.Origin{})
+		p.attachObject(&s, o.Bucket, o.Name.Attempt, uint64(o.Size), o.Sealed, manifest.Origin{})
 		r.Segments = append(r.Segments, s)
 		end = o.End
 		r.NextSegment = max(r.NextSegment, seq+1)

@@ -52,8 +52,8 @@ func active(id storage.RangeID, slice storage.Slice, segs ...manifest.Segment) m
 }
 
 func input(m *manifest.Topic, more ...Object) Input {
-	return Input{Manifest: m, Timeline: 77, UID: m.UID, Name: m.Name, More: more,
-		Have: func(storage.RangeID, *manifest.Segment) string { return bucket }}
+	return Input{Manifest: m, Timeline: 77, UID: m.UID, Name: m.Name, Unlisted: more,
+		Locate: func(storage.RangeID, *manifest.Segment) string { return bucket }}
 }
 
 func uploaded(seq uint32, base storage.Offset, attempt uint32) Object {
@@ -113,7 +113,7 @@ func TestPlan(t *testing.T) {
 }
 
 // Lineage is preserved, and only unsealed ranges get successors.
-func TestSplitAndMergedRangesComeBack(t *testing.T) {
+func TestSplitAndMergedRangesAreRestored(t *testing.T) {
 	inv.Covers(t, "INV-C5", "INV-C11")
 	root := manifest.Range{ID: rangeID(0, 0), State: manifest.RangeSealed, SealedEnd: 10, NextSegment: 1, Segments: []manifest.Segment{sealed(0, 0, 1)}}
 	child := func(seq uint32, slice storage.Slice) manifest.Range {
@@ -141,7 +141,7 @@ func TestSplitAndMergedRangesComeBack(t *testing.T) {
 	// What was restored once, and not copied, is restored again from where it lies.
 	again := *out.State
 	again.Cluster = storage.ClusterID{9}
-	out = plan(t, Input{Manifest: &again, Timeline: 78, UID: storage.TopicUID{5}, Name: "new", Have: func(storage.RangeID, *manifest.Segment) string { return "dir:/there" }})
+	out = plan(t, Input{Manifest: &again, Timeline: 78, UID: storage.TopicUID{5}, Name: "new", Locate: func(storage.RangeID, *manifest.Segment) string { return "dir:/there" }})
 	if len(ended(out)) != 2 {
 		t.Errorf("what the first restore has ended is not told any more: %v", ended(out))
 	}
@@ -176,7 +176,7 @@ func TestDeletedStaysDeleted(t *testing.T) {
 }
 
 // Each offset is in a segment with an object, or in a reported and recorded hole.
-func TestEveryOffsetIsThereOrTold(t *testing.T) {
+func TestEveryOffsetIsRestoredOrReported(t *testing.T) {
 	inv.Covers(t, "INV-T14", "INV-C12")
 	for seed := range uint64(2000) {
 		rng := rand.New(rand.NewPCG(seed, 2))

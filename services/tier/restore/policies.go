@@ -57,8 +57,8 @@ func (s *Service) Policies(ctx context.Context, url string, cluster storage.Clus
 	return s.createPolicies(ctx, all)
 }
 
-// bringPolicy restores a topic's policy if it does not exist. A policy that is invalid for this cluster adds a note. One with a disallowed bucket fails with want.Allow's error.
-func (s *Service) bringPolicy(ctx context.Context, url string, cluster storage.ClusterID, r *Restorable, want Wanted) error {
+// restorePolicyOf restores a topic's policy if it does not exist. A policy that is invalid for this cluster adds a note. One with a disallowed bucket fails with want.Allow's error.
+func (s *Service) restorePolicyOf(ctx context.Context, url string, cluster storage.ClusterID, r *Restorable, want Options) error {
 	name := r.Plan.State.Policy
 	if _, here := s.topics.CachedState().PolicyOf(name); here {
 		return nil
@@ -67,7 +67,7 @@ func (s *Service) bringPolicy(ctx context.Context, url string, cluster storage.C
 	if err != nil {
 		return err
 	}
-	missing := lacking(s.topics.CachedState(), all, name)
+	missing := findMissingPolicy(s.topics.CachedState(), all, name)
 	for _, p := range missing {
 		if want.Allow == nil {
 			break
@@ -92,8 +92,8 @@ func (r *Restorable) addNote(text string) {
 	r.Note = text
 }
 
-// lacking returns the named policy from all, unless the cluster already has it.
-func lacking(st *root.State, all []manifest.Policy, name string) []manifest.Policy {
+// findMissingPolicy returns the named policy from all, unless the cluster already has it.
+func findMissingPolicy(st *root.State, all []manifest.Policy, name string) []manifest.Policy {
 	i := slices.IndexFunc(all, func(p manifest.Policy) bool { return p.Name == name })
 	if _, here := st.PolicyOf(name); here || i < 0 {
 		return nil
@@ -104,7 +104,7 @@ func lacking(st *root.State, all []manifest.Policy, name string) []manifest.Poli
 func (s *Service) createPolicies(ctx context.Context, all []manifest.Policy) (out RestoredPolicies, err error) {
 	out.Failed = map[string]error{}
 	for _, p := range all {
-		u, taken, err := updateOf(s.topics.CachedState(), p)
+		u, taken, err := policyUpdateFor(s.topics.CachedState(), p)
 		if taken {
 			out.Kept = append(out.Kept, p.Name)
 			continue
@@ -136,16 +136,16 @@ func (s *Service) policiesInOrder(ctx context.Context, url string, cluster stora
 	return all, err
 }
 
-// updateOf returns the update that restores p, unless its name is taken.
-func updateOf(st *root.State, p manifest.Policy) (u controlplane.PolicyUpdate, taken bool, err error) {
+// policyUpdateFor returns the update that restores p, unless its name is taken.
+func policyUpdateFor(st *root.State, p manifest.Policy) (u controlplane.PolicyUpdate, taken bool, err error) {
 	here, there := st.NamedPolicy(p.Name)
-	untouched := p.Name == root.DefaultPolicy && !slices.ContainsFunc(here.Settings.Texts(), func(t root.Text) bool { return !slices.Contains(ofBrokers, t.Name) })
+	untouched := p.Name == root.DefaultPolicy && !slices.ContainsFunc(here.Settings.Texts(), func(t root.Text) bool { return !slices.Contains(placementSettings, t.Name) })
 	if there && !untouched {
 		return u, true, nil
 	}
 	var skip []string
 	if untouched {
-		skip = ofBrokers
+		skip = placementSettings
 	}
 	u.Name, u.Create = p.Name, !there
 	u.Settings, err = parseSettings(p, skip)
@@ -166,7 +166,7 @@ func parseSettings(p manifest.Policy, skip []string) (root.Settings, error) {
 // withPolicies simulates createPolicies on st.
 func withPolicies(st *root.State, all []manifest.Policy) *root.State {
 	for i, p := range all {
-		if u, taken, err := updateOf(st, p); err == nil && !taken {
+		if u, taken, err := policyUpdateFor(st, p); err == nil && !taken {
 			n := metadata.Nonce{1, byte(i >> 8), byte(i)}
 			st, _ = st.Try(&root.UpdatePolicy{Name: u.Name, Create: u.Create, Nonce: n, ExpectVersion: st.PolicyVersion, Change: u.Settings})
 		}
@@ -174,8 +174,8 @@ func withPolicies(st *root.State, all []manifest.Policy) *root.State {
 	return st
 }
 
-// kept describes how long a restored topic's data is retained.
-func kept(st *root.State, t *Topic) string {
+// describeRetention describes how long a restored topic's data is retained.
+func describeRetention(st *root.State, t *Topic) string {
 	if t == nil {
 		return ""
 	}
@@ -187,11 +187,11 @@ func kept(st *root.State, t *Topic) string {
 	case age.On:
 		out = fmt.Sprintf("for %v after the restore", age.Value)
 	}
-	if most := p.RetentionMaxBytes; most.On && t.Bytes > most.Value && (!p.RetentionMaxAge.On || p.RetentionMaxAge.Value > tiering.RestoredStay) {
-		out += fmt.Sprintf(", data over %d bytes for %v", most.Value, tiering.RestoredStay)
+	if most := p.RetentionMaxBytes; most.On && t.Bytes > most.Value && (!p.RetentionMaxAge.On || p.RetentionMaxAge.Value > tiering.RestoreGrace) {
+		out += fmt.Sprintf(", data over %d bytes for %v", most.Value, tiering.RestoreGrace)
 	}
 	return out
 }
 
-// ofBrokers are specific to a cluster's brokers and buckets.
-var ofBrokers = []string{"replication_factor", "acks", "spread_by", "min_domains", "placement", "tiering_bucket"}
+// placementSettings are specific to a cluster's brokers and buckets.
+var placementSettings = []string{"replication_factor", "acks", "spread_by", "min_domains", "placement", "tiering_bucket"}

@@ -75,12 +75,12 @@ type Restorable struct {
 	Note string
 	// Kept describes the retention of the restored data.
 	Kept string
-	// away is set if a retry or WithoutUnreachable may help.
-	away bool
+	// unreachable is set if a retry or WithoutUnreachable may help.
+	unreachable bool
 }
 
-// Wanted selects what to restore. The zero value restores everything under its original name.
-type Wanted struct {
+// Options selects what to restore. The zero value restores everything under its original name.
+type Options struct {
 	Topic           string // only the one of this name; empty: all
 	As              string // another name for it
 	WithoutPolicies bool
@@ -88,11 +88,11 @@ type Wanted struct {
 	WithoutUnreachable bool
 	// Allow, if not nil, rejects buckets that the caller may not use, including through manifests or restored policies.
 	Allow func(url string) error
-	// Reads, if not nil, is called before another bucket is opened, and can prevent that with an error. The caller closes the bucket with CloseSource.
-	Reads func(ctx context.Context, url string) error
+	// OnOpen, if not nil, is called before another bucket is opened, and can prevent that with an error. The caller closes the bucket with CloseSource.
+	OnOpen func(ctx context.Context, url string) error
 	// After and Limit paginate Plans in UID order. A zero Limit means no limit.
 	After storage.TopicUID
-	Most  int
+	Limit int
 }
 
 // Source selects the cluster to restore from a bucket: the named one, or else the only other cluster. Errors: storage.ErrInvalid (none or several), storage.ErrUnavailable.
@@ -129,7 +129,7 @@ func (s *Service) Source(ctx context.Context, url string, named storage.ClusterI
 }
 
 // Plans previews the restore of each of a cluster's topics, including its retention under the policies that would apply. It writes nothing.
-func (s *Service) Plans(ctx context.Context, url string, cluster storage.ClusterID, want Wanted) ([]Restorable, error) {
+func (s *Service) Plans(ctx context.Context, url string, cluster storage.ClusterID, want Options) ([]Restorable, error) {
 	b, err := s.buckets.Get(ctx, url)
 	if err != nil {
 		return nil, err
@@ -151,10 +151,10 @@ func (s *Service) Plans(ctx context.Context, url string, cluster storage.Cluster
 		if bytes.Compare(uid[:], want.After[:]) <= 0 {
 			continue
 		}
-		if want.Most > 0 && len(out) == want.Most {
+		if want.Limit > 0 && len(out) == want.Limit {
 			break
 		}
-		r, err := s.restorable(ctx, url, cluster, uid, uid, want)
+		r, err := s.planTopic(ctx, url, cluster, uid, uid, want)
 		if err != nil {
 			return nil, err
 		}
@@ -162,15 +162,15 @@ func (s *Service) Plans(ctx context.Context, url string, cluster storage.Cluster
 			continue
 		}
 		if r.Plan != nil {
-			r.Kept = kept(withPolicies(st, lacking(st, there, r.Plan.State.Policy)), r.Plan)
+			r.Kept = describeRetention(withPolicies(st, findMissingPolicy(st, there, r.Plan.State.Policy)), r.Plan)
 		}
 		out = append(out, r)
 	}
 	return out, nil
 }
 
-// restorable plans one topic's restore. For a topic that is filtered out, it only reads the name.
-func (s *Service) restorable(ctx context.Context, url string, cluster storage.ClusterID, uid, newUID storage.TopicUID, want Wanted) (Restorable, error) {
+// planTopic plans one topic's restore. For a topic that is filtered out, it only reads the name.
+func (s *Service) planTopic(ctx context.Context, url string, cluster storage.ClusterID, uid, newUID storage.TopicUID, want Options) (Restorable, error) {
 	out := Restorable{UID: uid}
 	b, err := s.buckets.Get(ctx, url)
 	if err != nil {
@@ -188,12 +188,12 @@ func (s *Service) restorable(ctx context.Context, url string, cluster storage.Cl
 	if want.Topic != "" && m.Name != want.Topic {
 		return out, nil
 	}
-	in, err := Gather(ctx, Source{Bucket: b, URL: url, Open: s.other(want), WithoutUnreachable: want.WithoutUnreachable}, m)
+	in, err := Gather(ctx, Source{Bucket: b, URL: url, Open: s.secondaryOpener(want), WithoutUnreachable: want.WithoutUnreachable}, m)
 	if silent := (*Unreachable)(nil); errors.As(err, &silent) && ctx.Err() == nil {
 		s.log.WarnContext(ctx, "a bucket with segments of a topic is not accessible", "topic", m.Name, "bucket", silent.Bucket, "error", silent.Err)
-		out.away = !errors.Is(err, errRefused)
+		out.unreachable = !errors.Is(err, errRefused)
 		what := "retry when it is available"
-		if !out.away {
+		if !out.unreachable {
 			what = "allow it"
 		}
 		out.Why = fmt.Sprintf("%v; %s, or restore the rest with --without-unreachable", silent, what)
@@ -211,7 +211,7 @@ func (s *Service) restorable(ctx context.Context, url string, cluster storage.Cl
 		in.Name = want.As
 	}
 	if !out.Deleted {
-		if in.Groups, err = groupsOf(ctx, b, m, &out); err != nil {
+		if in.Groups, err = readGroups(ctx, b, m, &out); err != nil {
 			return out, err
 		}
 	}
@@ -221,8 +221,8 @@ func (s *Service) restorable(ctx context.Context, url string, cluster storage.Cl
 	return out, nil
 }
 
-// groupsOf reads a topic's consumer group backup. An unreadable backup only adds a note.
-func groupsOf(ctx context.Context, b objectstore.Bucket, m *manifest.Topic, r *Restorable) ([]manifest.GroupPlace, error) {
+// readGroups reads a topic's consumer group backup. An unreadable backup only adds a note.
+func readGroups(ctx context.Context, b objectstore.Bucket, m *manifest.Topic, r *Restorable) ([]manifest.GroupPosition, error) {
 	g, note, err := manifest.NewestGroups(ctx, b, m.Cluster, m.UID)
 	switch {
 	case err == nil:
@@ -245,8 +245,8 @@ func (r *Restorable) add(note string) {
 	r.Note += note
 }
 
-// bring writes a topic and its consumer groups to the metadata. Rejected groups are removed from the plan and noted.
-func (s *Service) bring(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, r *Restorable) error {
+// importTopic writes a topic and its consumer groups to the metadata. Rejected groups are removed from the plan and noted.
+func (s *Service) importTopic(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, r *Restorable) error {
 	groups := make([]metadata.GroupChange, len(r.Plan.Groups))
 	for i, g := range r.Plan.Groups {
 		groups[i] = metadata.GroupChange{TopicName: t.Name, Topic: t.UID, Group: g.Name, Change: restoreGroup(g)}
@@ -260,42 +260,42 @@ func (s *Service) bring(ctx context.Context, t *metadata.Topic, ranges []*metada
 	if err != nil || first == nil {
 		return err
 	}
-	r.Plan.Groups = slices.DeleteFunc(r.Plan.Groups, func(g manifest.GroupPlace) bool { return refused[g.Name] })
+	r.Plan.Groups = slices.DeleteFunc(r.Plan.Groups, func(g manifest.GroupPosition) bool { return refused[g.Name] })
 	r.add(fmt.Sprintf("%d of its consumer groups were not restored; %v", len(refused), first))
 	return nil
 }
 
-func restoreGroup(g manifest.GroupPlace) group.Change {
+func restoreGroup(g manifest.GroupPosition) group.Change {
 	return group.Change{Kind: group.Restore, Start: g.Frontier.Positions, Generation: g.Generation, Time: g.Committed}
 }
 
 // errRefused marks a bucket that the caller may not use.
 var errRefused = errors.New("refused")
 
-// other returns a function that opens other buckets named in a manifest. Anyone with write access to the source can forge a manifest, so each bucket must be allowed for the caller or already used by this cluster.
-func (s *Service) other(want Wanted) func(context.Context, string) (objectstore.Bucket, string, error) {
+// secondaryOpener returns a function that opens other buckets named in a manifest. Anyone with write access to the source can forge a manifest, so each bucket must be allowed for the caller or already used by this cluster.
+func (s *Service) secondaryOpener(want Options) func(context.Context, string) (objectstore.Bucket, string, error) {
 	return func(ctx context.Context, named string) (objectstore.Bucket, string, error) {
 		url, err := bucketurl.ReadOnly(named) // it belongs to the other cluster
 		if err != nil {
 			return nil, url, err
 		}
-		if want.Allow != nil && !s.uses(named) {
+		if want.Allow != nil && !s.usesBucket(named) {
 			if err := want.Allow(named); err != nil {
 				return nil, url, fmt.Errorf("%w: %w", errRefused, err)
 			}
 		}
-		if want.Reads != nil {
-			if err := want.Reads(ctx, url); err != nil {
+		if want.OnOpen != nil {
+			if err := want.OnOpen(ctx, url); err != nil {
 				return nil, url, err
 			}
 		}
 		b, err := s.buckets.Get(ctx, url)
-		return buckets.Hasty{Bucket: b}, url, err
+		return buckets.FailFast{Bucket: b}, url, err
 	}
 }
 
-// uses reports whether this cluster writes to a bucket, or has written to it.
-func (s *Service) uses(url string) bool {
+// usesBucket reports whether this cluster writes to a bucket, or has written to it.
+func (s *Service) usesBucket(url string) bool {
 	return slices.ContainsFunc(s.buckets.Claimed(), func(own string) bool {
 		reading, err := bucketurl.ReadOnly(own)
 		return s.topics.Place(own) == s.topics.Place(url) || err == nil && reading == url
@@ -303,7 +303,7 @@ func (s *Service) uses(url string) bool {
 }
 
 // Topic restores one topic. With want.As, it gets a new name and UID, and its objects are copied before Topic returns. A topic of this same cluster also gets a new UID, so that it cannot overwrite the objects it reads. Errors: storage.ErrTopicExists, ErrConflict, ErrInvalid (not restorable), ErrUnavailable.
-func (s *Service) Topic(ctx context.Context, url string, cluster storage.ClusterID, uid storage.TopicUID, want Wanted) (Restorable, error) {
+func (s *Service) Topic(ctx context.Context, url string, cluster storage.ClusterID, uid storage.TopicUID, want Options) (Restorable, error) {
 	if _, err := s.deps.ControlPlane.ReadState(ctx); err != nil { // policies and the pause flag decide below
 		return Restorable{}, err
 	}
@@ -317,36 +317,36 @@ func (s *Service) Topic(ctx context.Context, url string, cluster storage.Cluster
 	if want.As != "" && s.topics.Paused() {
 		return Restorable{}, fmt.Errorf("restore topic %s as %s: %w", uid, want.As, errPaused)
 	}
-	r, err := s.restorable(ctx, url, cluster, uid, newUID, want)
+	r, err := s.planTopic(ctx, url, cluster, uid, newUID, want)
 	if err != nil {
 		return r, err
 	}
-	if r.away {
+	if r.unreachable {
 		return r, fmt.Errorf("%s: %w", r.Why, storage.ErrUnavailable)
 	}
 	if r.Plan == nil {
 		return r, fmt.Errorf("%s: %w", r.Why, storage.ErrInvalid)
 	}
-	if why := s.topics.Clock(); why != "" { // retention starts at the restore time
+	if why := s.topics.ClockFault(); why != "" { // retention starts at the restore time
 		return r, fmt.Errorf("cannot restore while this broker's clock is untrusted, because retention starts at the restore time: %s: %w", why, storage.ErrUnavailable)
 	}
 	if want.As == "" {
-		if err := s.unknownHere(ctx, r.Name, uid, newUID != uid); err != nil {
+		if err := s.checkRestorable(ctx, r.Name, uid, newUID != uid); err != nil {
 			return r, err
 		}
 	}
-	t, ranges := recordOf(r.Plan)
-	t.RestoreTime = s.topics.Time()
+	t, ranges := toMetadata(r.Plan)
+	t.RestoreTime = s.topics.Now()
 	if t.Nonce, err = s.deps.ControlPlane.NewNonce(); err != nil {
 		return r, err
 	}
-	if err := s.bringPolicy(ctx, url, cluster, &r, want); err != nil {
+	if err := s.restorePolicyOf(ctx, url, cluster, &r, want); err != nil {
 		return r, err
 	}
-	if err := s.bring(ctx, t, ranges, &r); err != nil {
+	if err := s.importTopic(ctx, t, ranges, &r); err != nil {
 		return r, err
 	}
-	r.Kept = kept(s.topics.CachedState(), r.Plan)
+	r.Kept = describeRetention(s.topics.CachedState(), r.Plan)
 	s.log.InfoContext(ctx, "topic restored", "topic", t.Name, "uid", t.UID.String(), "from", url, "segments", r.Plan.Segments, "holes", len(r.Plan.Holes), "groups", len(r.Plan.Groups), "kept", r.Kept)
 	if want.As != "" {
 		if err = s.Adopt(ctx, t.Name, nil); err != nil {
@@ -356,8 +356,8 @@ func (s *Service) Topic(ctx context.Context, url string, cluster storage.Cluster
 	return r, err
 }
 
-// unknownHere rejects a topic that was deleted in this cluster (storage.ErrConflict) or, if own is set, that still exists (storage.ErrTopicExists).
-func (s *Service) unknownHere(ctx context.Context, name string, uid storage.TopicUID, own bool) error {
+// checkRestorable rejects a topic that was deleted in this cluster (storage.ErrConflict) or, if own is set, that still exists (storage.ErrTopicExists).
+func (s *Service) checkRestorable(ctx context.Context, name string, uid storage.TopicUID, own bool) error {
 	if own {
 		_, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 		if err == nil {
@@ -378,8 +378,8 @@ func (s *Service) CloseSource(ctx context.Context, url string) error {
 	return s.buckets.CloseSource(ctx, url)
 }
 
-// recordOf converts a plan to metadata types.
-func recordOf(p *Topic) (*metadata.Topic, []*metadata.Range) {
+// toMetadata converts a plan to metadata types.
+func toMetadata(p *Topic) (*metadata.Topic, []*metadata.Range) {
 	m := p.State
 	t := &metadata.Topic{UID: m.UID, Name: m.Name, CreateTime: m.CreateTime, Labels: m.Labels, DeletionProtection: m.DeletionProtection, InitialRanges: m.InitialRanges, Policy: m.Policy}
 	var ranges []*metadata.Range

@@ -35,7 +35,7 @@ type surveyedBucket struct {
 type backup struct {
 	manifest *manifest.Topic // the newest; nil if none is readable
 	more     []Object
-	groups   []manifest.GroupPlace
+	groups   []manifest.GroupPosition
 }
 
 // OpenFunc opens a bucket for reading. The bucket stays the opener's to close.
@@ -145,7 +145,7 @@ func (s *Survey) readTopic(ctx context.Context, src Source, uid storage.TopicUID
 	}
 	found.more = append(found.more, more...)
 	r := Restorable{Note: note}
-	groups, err := groupsOf(ctx, src.Bucket, m, &r)
+	groups, err := readGroups(ctx, src.Bucket, m, &r)
 	found.groups = append(found.groups, groups...)
 	if r.Note != "" {
 		s.notes = append(s.notes, "topic "+m.Name+": "+r.Note)
@@ -159,5 +159,5 @@ func (b *backup) newestState(cluster storage.ClusterID, own *metadata.Topic) *ma
 	if own == nil || b.manifest != nil && b.manifest.MetaVersion > own.MetaVersion {
 		return b.manifest
 	}
-	return manifests.Of(cluster, own)
+	return manifests.FromTopic(cluster, own)
 }

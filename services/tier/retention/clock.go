@@ -12,9 +12,9 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// correctTimes resets a topic's future timestamps to now, because they would delay retention. It reports whether there were any. The current clock must be trusted.
-func (s *Service) correctTimes(ctx context.Context, t *metadata.Topic) (bool, error) {
-	beyond := s.topics.Time() + storage.Time(tiering.MaxSkew)
+// clampFutureTimes resets a topic's future timestamps to now, because they would delay retention. It reports whether there were any. The current clock must be trusted.
+func (s *Service) clampFutureTimes(ctx context.Context, t *metadata.Topic) (bool, error) {
+	beyond := s.topics.Now() + storage.Time(tiering.MaxSkew)
 	wrong := max(t.RestoreTime, t.CorrectedUntil) > beyond
 	for _, r := range t.Ranges() {
 		wrong = wrong || slices.ContainsFunc(r.Closed, func(seg *metadata.Segment) bool { return max(seg.SealTime, seg.DeleteTime()) > beyond })
@@ -22,11 +22,11 @@ func (s *Service) correctTimes(ctx context.Context, t *metadata.Topic) (bool, er
 	if !wrong {
 		return false, nil
 	}
-	return true, s.propose(ctx, &metadata.CorrectTimes{TopicName: t.Name, Topic: t.UID, Beyond: beyond, Now: s.topics.Time(), ExpectVersion: t.MetaVersion})
+	return true, s.propose(ctx, &metadata.CorrectTimes{TopicName: t.Name, Topic: t.UID, Beyond: beyond, Now: s.topics.Now(), ExpectVersion: t.MetaVersion})
 }
 
-// Jumped shifts timestamps up to until forward by the length of a clock jump, so that the jump expires nothing. Downtime of a single-broker cluster looks the same and is treated alike. It is idempotent. Errors: storage.ErrUnavailable, storage.ErrOutcomeUnknown.
-func (s *Service) Jumped(ctx context.Context, until storage.Time, by time.Duration) error {
+// CorrectClockJump shifts timestamps up to until forward by the length of a clock jump, so that the jump expires nothing. Downtime of a single-broker cluster looks the same and is treated alike. It is idempotent. Errors: storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+func (s *Service) CorrectClockJump(ctx context.Context, until storage.Time, by time.Duration) error {
 	all, err := s.deps.ControlPlane.ReadAll(ctx)
 	if err != nil {
 		return fmt.Errorf("correct times: %w", err)

@@ -19,12 +19,12 @@ import (
 // evictLoop removes this broker from the replica sets of evicted segments. Each broker first verifies the object itself, because the uploader may have seen a different bucket, such as an unshared directory.
 func (s *Service) evictLoop(ctx context.Context) {
 	var told time.Time
-	s.topics.Each(ctx, func(ctx context.Context, t *metadata.Topic) {
-		for seg := range topics.Closed(t) {
+	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) {
+		for seg := range topics.SealedSegments(t) {
 			if i := slices.Index(seg.Replicas, s.topics.Self); i < int(seg.LocalWanted) || seg.Object == nil || seg.Outdated() || seg.DeleteTime() != 0 {
 				continue
 			}
-			err := s.evict(ctx, t, seg)
+			err := s.evictIfSafe(ctx, t, seg)
 			if ctx.Err() != nil {
 				return
 			}
@@ -36,33 +36,33 @@ func (s *Service) evictLoop(ctx context.Context) {
 	}, nil, nil)
 }
 
-// evict verifies the object and removes this broker from the replica set. The repair loop then deletes the file.
-func (s *Service) evict(ctx context.Context, t *metadata.Topic, seg *metadata.Segment) error {
-	if err := s.deps.Spares(ctx, seg); err != nil {
+// evictIfSafe verifies the object and removes this broker from the replica set. The repair loop then deletes the file.
+func (s *Service) evictIfSafe(ctx context.Context, t *metadata.Topic, seg *metadata.Segment) error {
+	if err := s.deps.CheckEvictable(ctx, seg); err != nil {
 		return err
 	}
-	return s.drop(ctx, t, seg)
+	return s.dropLocalReplica(ctx, t, seg)
 }
 
-func (s *Service) drop(ctx context.Context, t *metadata.Topic, seg *metadata.Segment) error {
+func (s *Service) dropLocalReplica(ctx context.Context, t *metadata.Topic, seg *metadata.Segment) error {
 	_, err := s.deps.ControlPlane.UpdateReplicas(ctx, metadata.UpdateReplicas{TopicName: t.Name, Topic: t.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion),
 		Change: metadata.ReplicaDrop, Broker: s.topics.Self, Wanted: metadata.MaxReplicas})
 	return err
 }
 
-// roomEvery is how often free space is checked.
-const roomEvery = 5 * time.Second
+// diskCheckInterval is how often free space is checked.
+const diskCheckInterval = 5 * time.Second
 
-// roomLoop evicts uploaded segments, oldest first, when the disk is low on space. It overrides local retention and does not need a trusted clock.
-func (s *Service) roomLoop(ctx context.Context) {
-	tick := time.NewTicker(roomEvery)
+// diskPressureLoop evicts uploaded segments, oldest first, when the disk is low on space. It overrides local retention and does not need a trusted clock.
+func (s *Service) diskPressureLoop(ctx context.Context) {
+	tick := time.NewTicker(diskCheckInterval)
 	defer tick.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-tick.C:
-			if room := s.deps.Room(); room > 0 {
+			if room := s.deps.BytesToFree(); room > 0 {
 				s.MakeRoom(ctx, room)
 			}
 		}
@@ -72,8 +72,8 @@ func (s *Service) roomLoop(ctx context.Context) {
 // MakeRoom evicts local replicas totaling room bytes; the repair loop then deletes the files. While tiering is paused it only logs a warning.
 func (s *Service) MakeRoom(ctx context.Context, room uint64) {
 	if s.topics.Paused() {
-		if now := time.Now(); now.Sub(s.toldFull) > pause.WarnInterval {
-			s.toldFull = now
+		if now := time.Now(); now.Sub(s.lastFullWarning) > pause.WarnInterval {
+			s.lastFullWarning = now
 			s.log.WarnContext(ctx, "disk space is low, but local replicas cannot be evicted while tiering is paused", "needed", room, "what_to_do", "malachi tiering resume")
 		}
 		return
@@ -84,7 +84,7 @@ func (s *Service) MakeRoom(ctx context.Context, room uint64) {
 	}
 	var all []job
 	for t := range s.topics.All() {
-		for _, a := range s.evictable(t) {
+		for _, a := range s.evictionCandidates(t) {
 			all = append(all, job{t, t.Segment(a.Segment)})
 		}
 	}
@@ -99,7 +99,7 @@ func (s *Service) MakeRoom(ctx context.Context, room uint64) {
 		if failed[j.seg.Object.Bucket] {
 			continue
 		}
-		err := s.evictOwn(ctx, j.topic, j.seg)
+		err := s.evictForSpace(ctx, j.topic, j.seg)
 		switch {
 		case err == nil:
 			count++
@@ -117,15 +117,15 @@ func (s *Service) MakeRoom(ctx context.Context, room uint64) {
 	}
 }
 
-// evictable returns the local replicas that may be evicted under disk pressure.
-func (s *Service) evictable(t *metadata.Topic) (out []tiering.Action) {
+// evictionCandidates returns the local replicas that may be evicted under disk pressure.
+func (s *Service) evictionCandidates(t *metadata.Topic) (out []tiering.Action) {
 	here := func(seg *metadata.Segment) int {
 		if slices.Contains(seg.Replicas, s.topics.Self) {
 			return 1
 		}
 		return 0
 	}
-	plan := tiering.Make(tiering.Input{Now: s.topics.Time(), Policy: s.topics.Policy(t), Room: math.MaxUint64, Ranges: topics.Ranges(t, here), Terse: true})
+	plan := tiering.Make(tiering.Input{Now: s.topics.Now(), Policy: s.topics.Policy(t), Room: math.MaxUint64, Ranges: topics.Ranges(t, here), Terse: true})
 	for _, a := range plan.Actions {
 		if a.Kind == tiering.Evict {
 			out = append(out, a)
@@ -134,14 +134,14 @@ func (s *Service) evictable(t *metadata.Topic) (out []tiering.Action) {
 	return out
 }
 
-// evictOwn lowers an uploaded segment's target replica count and removes this broker's replica.
-func (s *Service) evictOwn(ctx context.Context, t *metadata.Topic, seg *metadata.Segment) error {
-	if err := s.deps.Spares(ctx, seg); err != nil {
+// evictForSpace lowers an uploaded segment's target replica count and removes this broker's replica.
+func (s *Service) evictForSpace(ctx context.Context, t *metadata.Topic, seg *metadata.Segment) error {
+	if err := s.deps.CheckEvictable(ctx, seg); err != nil {
 		return err
 	}
 	now, err := s.deps.ControlPlane.Tier(ctx, &metadata.DropLocal{TopicName: t.Name, Topic: t.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion), Wanted: len(seg.Replicas) - 1})
 	if err != nil {
 		return err
 	}
-	return s.drop(ctx, t, now)
+	return s.dropLocalReplica(ctx, t, now)
 }

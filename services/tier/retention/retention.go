@@ -34,11 +34,11 @@ type ControlPlane interface {
 type Deps struct {
 	Topics       *topics.View
 	ControlPlane ControlPlane
-	// Spares returns nil if this broker can read the segment's object and tiering is not paused.
-	Spares func(context.Context, *metadata.Segment) error
-	// Room returns how much disk space must be freed.
-	Room   func() uint64
-	Logger *slog.Logger
+	// CheckEvictable returns nil if this broker can read the segment's object and tiering is not paused.
+	CheckEvictable func(context.Context, *metadata.Segment) error
+	// BytesToFree returns how much disk space must be freed.
+	BytesToFree func() uint64
+	Logger      *slog.Logger
 }
 
 // Service performs this broker's share of eviction and expiry.
@@ -47,47 +47,47 @@ type Service struct {
 	log    *slog.Logger
 	topics *topics.View
 
-	toldFull time.Time // owned by diskPressureLoop
+	lastFullWarning time.Time // owned by diskPressureLoop
 
 	// Owned by retentionLoop.
-	told    time.Time
-	crowded map[storage.TopicUID]time.Time
+	lastWarning      time.Time
+	lastLimitWarning map[storage.TopicUID]time.Time
 }
 
 // New returns the service. It does no I/O.
 func New(deps Deps) *Service {
-	return &Service{deps: deps, log: deps.Logger, topics: deps.Topics, crowded: map[storage.TopicUID]time.Time{}}
+	return &Service{deps: deps, log: deps.Logger, topics: deps.Topics, lastLimitWarning: map[storage.TopicUID]time.Time{}}
 }
 
 // Run enforces retention until ctx is done.
 func (s *Service) Run(ctx context.Context) {
 	var loops sync.WaitGroup
-	loops.Go(func() { s.keepLoop(ctx) })
+	loops.Go(func() { s.retentionLoop(ctx) })
 	loops.Go(func() { s.evictLoop(ctx) })
-	loops.Go(func() { s.roomLoop(ctx) })
+	loops.Go(func() { s.diskPressureLoop(ctx) })
 	loops.Wait()
 }
 
-// keepLoop enforces retention for the topics that this broker coordinates. It contacts no bucket, so an outage cannot block it.
-func (s *Service) keepLoop(ctx context.Context) {
-	s.topics.Each(ctx, func(ctx context.Context, t *metadata.Topic) {
+// retentionLoop enforces retention for the topics that this broker coordinates. It contacts no bucket, so an outage cannot block it.
+func (s *Service) retentionLoop(ctx context.Context) {
+	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) {
 		if !s.topics.Leads(t.UID) {
 			return
 		}
-		if err := s.keep(ctx, t); err != nil && ctx.Err() == nil && time.Since(s.told) > pause.WarnInterval {
-			s.told = time.Now()
+		if err := s.enforceRetention(ctx, t); err != nil && ctx.Err() == nil && time.Since(s.lastWarning) > pause.WarnInterval {
+			s.lastWarning = time.Now()
 			s.log.WarnContext(ctx, "failed to enforce a topic's retention policy", "topic", t.Name, "error", err)
 		}
 	}, nil, nil)
 }
 
-// keep proposes a topic's due evictions and expiries. It stops at the first error; a later scan retries.
-func (s *Service) keep(ctx context.Context, t *metadata.Topic) error {
+// enforceRetention proposes a topic's due evictions and expiries. It stops at the first error; a later scan retries.
+func (s *Service) enforceRetention(ctx context.Context, t *metadata.Topic) error {
 	if s.topics.Paused() {
 		return nil
 	}
-	if s.topics.Clock() == "" {
-		if corrected, err := s.correctTimes(ctx, t); corrected || err != nil {
+	if s.topics.ClockFault() == "" {
+		if corrected, err := s.clampFutureTimes(ctx, t); corrected || err != nil {
 			return err // the change triggers another scan
 		}
 	}
@@ -104,7 +104,7 @@ func (s *Service) keep(ctx context.Context, t *metadata.Topic) error {
 		case tiering.Evict:
 			cmd = &metadata.DropLocal{TopicName: t.Name, Topic: t.UID, Segment: a.Segment, ExpectVersion: uint64(t.Segment(a.Segment).ReplicaVersion), Wanted: a.Local}
 		case tiering.Advance:
-			cmd = &metadata.AdvanceStart{TopicName: t.Name, Topic: t.UID, Range: a.Range, Start: a.Start, Time: s.topics.Time()}
+			cmd = &metadata.AdvanceStart{TopicName: t.Name, Topic: t.UID, Range: a.Range, Start: a.Start, Time: s.topics.Now()}
 			s.log.InfoContext(ctx, "retention is advancing the start offset of a range", "topic", t.Name, "range", a.Range.String(), "start", uint64(a.Start))
 		default:
 			continue // replicas handle uploads
@@ -113,7 +113,7 @@ func (s *Service) keep(ctx context.Context, t *metadata.Topic) error {
 			return err
 		}
 	}
-	return s.makePlace(ctx, t)
+	return s.pruneIfNearSegmentLimit(ctx, t)
 }
 
 // planDeletions returns the actions that are due and the topic that they refer
@@ -142,27 +142,27 @@ func (s *Service) propose(ctx context.Context, cmd metadata.TierCommand) error {
 	return nil
 }
 
-// crowdedAgain rate-limits the warning about the segment limit.
-const crowdedAgain = time.Hour
+// limitWarningInterval rate-limits the warning about the segment limit.
+const limitWarningInterval = time.Hour
 
-// isCrowded reports, and periodically warns, if a topic has reached 80% of the segment limit, at which it rejects writes.
-func (s *Service) isCrowded(t *metadata.Topic) bool {
+// warnIfNearSegmentLimit reports, and periodically warns, if a topic has reached 80% of the segment limit, at which it rejects writes.
+func (s *Service) warnIfNearSegmentLimit(t *metadata.Topic) bool {
 	most := metadata.MostSegments(s.topics.CachedState().Level)
 	if t.Segments() < most/5*4 {
-		delete(s.crowded, t.UID)
+		delete(s.lastLimitWarning, t.UID)
 		return false
 	}
-	if now := time.Now(); now.Sub(s.crowded[t.UID]) >= crowdedAgain {
-		s.crowded[t.UID] = now
+	if now := time.Now(); now.Sub(s.lastLimitWarning[t.UID]) >= limitWarningInterval {
+		s.lastLimitWarning[t.UID] = now
 		s.log.Warn("a topic is approaching the segment limit, at which it rejects writes", "topic", t.Name, "segments", t.Segments(), "most", most,
 			"what_to_do", "shorten its retention, or raise segment_max_bytes or segment_max_age in its policy")
 	}
 	return true
 }
 
-// makePlace removes expired segments from the metadata without the grace period, and leaves their objects to the sweep. Neither expired segments nor a bucket outage may block writes.
-func (s *Service) makePlace(ctx context.Context, t *metadata.Topic) error {
-	if !s.isCrowded(t) || s.topics.Clock() != "" {
+// pruneIfNearSegmentLimit removes expired segments from the metadata without the grace period, and leaves their objects to the sweep. Neither expired segments nor a bucket outage may block writes.
+func (s *Service) pruneIfNearSegmentLimit(ctx context.Context, t *metadata.Topic) error {
+	if !s.warnIfNearSegmentLimit(t) || s.topics.ClockFault() != "" {
 		return nil
 	}
 	if now, ok := s.topics.CachedTopicByUID(t.UID); ok {

@@ -15,10 +15,10 @@ import (
 
 // verdict classifies an object key according to the metadata.
 type verdict struct {
-	// Condemned explains why the object is permanently obsolete. It is empty if that is not known.
-	Condemned string
-	// Forgotten is set if the topic is no longer in the metadata, so only the sweep can write its tombstone.
-	Forgotten bool
+	// DeleteReason explains why the object is permanently obsolete. It is empty if that is not known.
+	DeleteReason string
+	// TopicRemoved is set if the topic is no longer in the metadata, so only the sweep can write its tombstone.
+	TopicRemoved bool
 	// Held is set if RemoveDeleted is responsible for the deletion.
 	Held bool
 	// Since is when the object became obsolete, or zero if unknown.
@@ -30,9 +30,9 @@ type verdict struct {
 // options of a sweep.
 type options struct {
 	Cluster storage.ClusterID
-	// Judge classifies a segment's object, and ClassifyTopic a topic's manifests. They may return a DeleteReason only if it can never be undone.
-	Judge      func(tiering.Name) verdict
-	JudgeTopic func(storage.TopicUID) verdict
+	// Classify classifies a segment's object, and ClassifyTopic a topic's manifests. They may return a DeleteReason only if it can never be undone.
+	Classify      func(tiering.Name) verdict
+	ClassifyTopic func(storage.TopicUID) verdict
 	// Grace is how long an obsolete object is kept after both its creation and Since.
 	Grace time.Duration
 	Now   time.Time
@@ -86,18 +86,18 @@ type sweeper struct {
 // sweepBucket sweeps one bucket. On an objectstore error it returns a partial report.
 func sweepBucket(ctx context.Context, b objectstore.Bucket, o options) (Report, error) {
 	s := &sweeper{b: b, o: o}
-	err := s.segments(ctx)
+	err := s.sweepSegments(ctx)
 	if err == nil {
-		err = s.uploads(ctx)
+		err = s.sweepUploads(ctx)
 	}
 	if err == nil {
-		err = s.manifests(ctx)
+		err = s.sweepManifests(ctx)
 	}
 	if err == nil {
-		err = s.groups(ctx)
+		err = s.sweepGroupBackups(ctx)
 	}
 	if err == nil {
-		err = s.remove(ctx)
+		err = s.flushDeletes(ctx)
 	}
 	if err != nil {
 		return s.out, fmt.Errorf("sweep of cluster %s: %w", o.Cluster, err)
@@ -105,47 +105,47 @@ func sweepBucket(ctx context.Context, b objectstore.Bucket, o options) (Report, 
 	return s.out, nil
 }
 
-// segments classifies all segment objects and queues obsolete ones for deletion.
-func (s *sweeper) segments(ctx context.Context) error {
-	return objectstore.Each(ctx, s.b, tiering.Segments(s.o.Cluster), func(o objectstore.Info) error {
+// sweepSegments classifies all segment objects and queues obsolete ones for deletion.
+func (s *sweeper) sweepSegments(ctx context.Context) error {
+	return objectstore.Each(ctx, s.b, tiering.SegmentPrefix(s.o.Cluster), func(o objectstore.Info) error {
 		item := Item{Key: o.Key, Bytes: o.Size}
 		n, err := tiering.ParseKey(s.o.Cluster, o.Key)
 		if err != nil {
 			s.out.Strange.Add(item)
 			return nil
 		}
-		v := s.o.Judge(n)
-		item.Why = v.Condemned
+		v := s.o.Classify(n)
+		item.Why = v.DeleteReason
 		switch {
-		case v.Condemned == "" && v.Live:
+		case v.DeleteReason == "" && v.Live:
 			s.out.Live.Count++
 			s.out.Live.Bytes += item.Bytes
-		case v.Condemned == "":
+		case v.DeleteReason == "":
 			s.out.Unknown.Add(item)
-		case v.Held || s.fresh(v.Since) || s.fresh(o.Modified):
+		case v.Held || s.withinGrace(v.Since) || s.withinGrace(o.Modified):
 			s.out.Waiting.Add(item)
 		default:
-			return s.condemn(ctx, item)
+			return s.queueDelete(ctx, item)
 		}
 		return nil
 	})
 }
 
-// fresh reports whether at is within the grace period or in the future.
-func (s *sweeper) fresh(at time.Time) bool { return !at.IsZero() && s.o.Now.Sub(at) < s.o.Grace }
+// withinGrace reports whether at is within the grace period or in the future.
+func (s *sweeper) withinGrace(at time.Time) bool { return !at.IsZero() && s.o.Now.Sub(at) < s.o.Grace }
 
-// uploads aborts obsolete multipart uploads.
-func (s *sweeper) uploads(ctx context.Context) error {
-	return objectstore.EachUpload(ctx, s.b, tiering.Segments(s.o.Cluster), func(u objectstore.UploadInfo) error {
+// sweepUploads aborts obsolete multipart uploads.
+func (s *sweeper) sweepUploads(ctx context.Context) error {
+	return objectstore.EachUpload(ctx, s.b, tiering.SegmentPrefix(s.o.Cluster), func(u objectstore.UploadInfo) error {
 		n, err := tiering.ParseKey(s.o.Cluster, u.Key)
 		if err != nil {
 			return nil
 		}
-		v := s.o.Judge(n)
-		if v.Condemned == "" || s.fresh(u.Started) {
+		v := s.o.Classify(n)
+		if v.DeleteReason == "" || s.withinGrace(u.Started) {
 			return nil
 		}
-		item := Item{Key: u.Key, Why: "multipart upload: " + v.Condemned}
+		item := Item{Key: u.Key, Why: "multipart upload: " + v.DeleteReason}
 		if !s.o.DryRun {
 			if err := s.b.ResumeUpload(u.Key, u.ID).Abort(ctx); err != nil {
 				item.Why = err.Error()
@@ -164,8 +164,8 @@ const keepManifests = 2
 // manifestGrace is the minimum age for deleting a superseded manifest, to protect concurrent readers.
 const manifestGrace = time.Hour
 
-// manifests deletes superseded manifests after verifying the latest one.
-func (s *sweeper) manifests(ctx context.Context) error {
+// sweepManifests deletes superseded manifests after verifying the latest one.
+func (s *sweeper) sweepManifests(ctx context.Context) error {
 	var of []objectstore.Info // of one topic, by version
 	flush := func() error {
 		old := of
@@ -176,21 +176,21 @@ func (s *sweeper) manifests(ctx context.Context) error {
 		last := old[len(old)-1]
 		r, err := manifest.ParseKey(s.o.Cluster, last.Key)
 		keep := keepManifests
-		if v := s.o.JudgeTopic(r.Topic); v.Condemned != "" {
-			if rerr := s.tell(ctx, r, v); rerr != nil {
+		if v := s.o.ClassifyTopic(r.Topic); v.DeleteReason != "" {
+			if rerr := s.ensureTombstone(ctx, r, v); rerr != nil {
 				s.out.Failed.Add(Item{Key: last.Key, Why: rerr.Error()})
 				return nil
 			}
 			// The tombstone is deleted last, in a later sweep, because any older manifest could revive the topic.
-			if keep = 1; len(old) == 1 && !s.fresh(v.Since) && !s.fresh(last.Modified) {
-				return s.condemn(ctx, Item{Key: last.Key, Bytes: last.Size, Why: v.Condemned})
+			if keep = 1; len(old) == 1 && !s.withinGrace(v.Since) && !s.withinGrace(last.Modified) {
+				return s.queueDelete(ctx, Item{Key: last.Key, Bytes: last.Size, Why: v.DeleteReason})
 			}
 		}
 		if len(old) <= keep {
 			return nil
 		}
 		if err == nil {
-			err = manifest.Readable(ctx, s.b, r)
+			err = manifest.CheckReadable(ctx, s.b, r)
 		}
 		if err != nil {
 			s.out.Failed.Add(Item{Key: old[len(old)-1].Key, Why: err.Error()})
@@ -200,7 +200,7 @@ func (s *sweeper) manifests(ctx context.Context) error {
 			item := Item{Key: o.Key, Bytes: o.Size, Why: "superseded manifest"}
 			if !o.Modified.IsZero() && s.o.Now.Sub(o.Modified) < min(s.o.Grace, manifestGrace) {
 				s.out.Waiting.Add(item)
-			} else if err := s.condemn(ctx, item); err != nil {
+			} else if err := s.queueDelete(ctx, item); err != nil {
 				return err
 			}
 		}
@@ -211,7 +211,7 @@ func (s *sweeper) manifests(ctx context.Context) error {
 			s.out.Strange.Add(Item{Key: o.Key, Bytes: o.Size})
 			return nil
 		}
-		if len(of) > 0 && folder(of[0].Key) != folder(o.Key) {
+		if len(of) > 0 && keyDir(of[0].Key) != keyDir(o.Key) {
 			if err := flush(); err != nil {
 				return err
 			}
@@ -225,16 +225,16 @@ func (s *sweeper) manifests(ctx context.Context) error {
 	return flush()
 }
 
-// groups deletes superseded consumer group backups, and all backups of deleted topics.
-func (s *sweeper) groups(ctx context.Context) error {
+// sweepGroupBackups deletes superseded consumer group backups, and all backups of deleted topics.
+func (s *sweeper) sweepGroupBackups(ctx context.Context) error {
 	var newer [keepManifests]objectstore.Info // sliding window of the last keys listed
 	remove := func(o objectstore.Info, why string, since time.Time) error {
 		item := Item{Key: o.Key, Bytes: o.Size, Why: why}
-		if s.fresh(since) || !o.Modified.IsZero() && s.o.Now.Sub(o.Modified) < min(s.o.Grace, manifestGrace) {
+		if s.withinGrace(since) || !o.Modified.IsZero() && s.o.Now.Sub(o.Modified) < min(s.o.Grace, manifestGrace) {
 			s.out.Waiting.Add(item)
 			return nil
 		}
-		return s.condemn(ctx, item)
+		return s.queueDelete(ctx, item)
 	}
 	return objectstore.Each(ctx, s.b, manifest.GroupsPrefix(s.o.Cluster), func(o objectstore.Info) error {
 		r, err := manifest.ParseKey(s.o.Cluster, o.Key)
@@ -242,22 +242,22 @@ func (s *sweeper) groups(ctx context.Context) error {
 			s.out.Strange.Add(Item{Key: o.Key, Bytes: o.Size})
 			return nil
 		}
-		if v := s.o.JudgeTopic(r.Topic); v.Condemned != "" {
-			return remove(o, v.Condemned, v.Since)
+		if v := s.o.ClassifyTopic(r.Topic); v.DeleteReason != "" {
+			return remove(o, v.DeleteReason, v.Since)
 		}
 		old := newer[0]
 		copy(newer[:], newer[1:])
 		newer[len(newer)-1] = o
-		if old.Key == "" || folder(old.Key) != folder(o.Key) {
+		if old.Key == "" || keyDir(old.Key) != keyDir(o.Key) {
 			return nil
 		}
 		return remove(old, "superseded consumer group backup", time.Time{})
 	})
 }
 
-// tell writes a removed topic's tombstone manifest if the bucket missed it during an outage.
-func (s *sweeper) tell(ctx context.Context, r manifest.Ref, v verdict) error {
-	if !v.Forgotten || s.o.DryRun {
+// ensureTombstone writes a removed topic's tombstone manifest if the bucket missed it during an outage.
+func (s *sweeper) ensureTombstone(ctx context.Context, r manifest.Ref, v verdict) error {
+	if !v.TopicRemoved || s.o.DryRun {
 		return nil
 	}
 	m, err := manifest.ReadTopic(ctx, s.b, r)
@@ -268,10 +268,10 @@ func (s *sweeper) tell(ctx context.Context, r manifest.Ref, v verdict) error {
 	return manifest.Write(ctx, s.b, m)
 }
 
-func folder(key string) string { return key[:strings.LastIndexByte(key, '/')+1] }
+func keyDir(key string) string { return key[:strings.LastIndexByte(key, '/')+1] }
 
-// condemn queues an object for deletion and flushes the queue when it fills a request.
-func (s *sweeper) condemn(ctx context.Context, i Item) error {
+// queueDelete queues an object for deletion and flushes the queue when it fills a request.
+func (s *sweeper) queueDelete(ctx context.Context, i Item) error {
 	if s.o.DryRun {
 		s.out.Removed.Add(i)
 		return nil
@@ -279,16 +279,16 @@ func (s *sweeper) condemn(ctx context.Context, i Item) error {
 	if s.due = append(s.due, i); len(s.due) < objectstore.MaxDelete {
 		return nil
 	}
-	return s.remove(ctx)
+	return s.flushDeletes(ctx)
 }
 
-func (s *sweeper) remove(ctx context.Context) error {
+func (s *sweeper) flushDeletes(ctx context.Context) error {
 	keys := make([]string, len(s.due))
 	for i, d := range s.due {
 		keys[i] = d.Key
 	}
 	var fatal error
-	for i, err := range objectstore.Erase(ctx, s.b, keys) {
+	for i, err := range objectstore.DeleteAndVerify(ctx, s.b, keys) {
 		item := s.due[i]
 		if err == nil {
 			s.out.Removed.Add(item)

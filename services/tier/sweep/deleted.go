@@ -15,17 +15,17 @@ import (
 
 // RemoveDeleted deletes the objects of expired segments and then their metadata. It waits for the grace period and for the bucket's manifest to record the expiry. sweepLocal deletes local replicas without waiting.
 func (s *Service) RemoveDeleted(ctx context.Context, t *metadata.Topic, start func(bucket string, r storage.RangeID) storage.Offset) error {
-	if s.topics.Clock() != "" {
+	if s.topics.ClockFault() != "" {
 		return nil
 	}
 	var borrowed map[tiering.Name]bool
 	for _, r := range t.Ranges() {
 		before := uint32(0) // segments below this seq can be removed from the metadata
 		for _, seg := range r.Closed {
-			if seg.DeleteTime() == 0 || seg.DeleteTime() > s.topics.Time()-storage.Time(s.cfg.Grace) || s.topics.Paused() {
+			if seg.DeleteTime() == 0 || seg.DeleteTime() > s.topics.Now()-storage.Time(s.cfg.Grace) || s.topics.Paused() {
 				break
 			}
-			if seg.Object != nil && seg.Object.Origin == nil && !s.buckets.Lost(seg.Object.Bucket) { // others are not ours to delete
+			if seg.Object != nil && seg.Object.Origin == nil && !s.buckets.ClaimLost(seg.Object.Bucket) { // others are not ours to delete
 				if start(seg.Object.Bucket, r.ID) < seg.End.Next() {
 					break // the manifest must record the expiry first, or a restore would report a hole
 				}
@@ -60,11 +60,11 @@ func (s *Service) deleteObject(ctx context.Context, seg *metadata.Segment) error
 	if why, _ := s.topics.Condemned(metadata.Name{Segment: seg.ID, Attempt: seg.Object.Attempt}); why == "" {
 		return fmt.Errorf("object of segment %s is not marked for deletion: %w", seg.ID, storage.ErrConflict)
 	}
-	b, err := s.buckets.Of(ctx, seg)
+	b, err := s.buckets.ForSegment(ctx, seg)
 	if err != nil {
 		return err
 	}
-	return objectstore.Erase(ctx, b, []string{s.buckets.Key(seg)})[0]
+	return objectstore.DeleteAndVerify(ctx, b, []string{s.buckets.Key(seg)})[0]
 }
 
 // readBorrowed returns this cluster's own objects that restored topics still
@@ -84,7 +84,7 @@ func (s *Service) readBorrowed(ctx context.Context) (map[tiering.Name]bool, erro
 		if t.RestoreTime == 0 {
 			continue
 		}
-		for seg := range topics.Closed(t) {
+		for seg := range topics.SealedSegments(t) {
 			if o := seg.Object; o != nil && o.Origin != nil && o.Origin.Cluster == s.buckets.Cluster && seg.DeleteTime() == 0 {
 				out[buckets.Name(seg)] = true
 			}

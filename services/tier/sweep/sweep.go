@@ -82,10 +82,10 @@ func (s *Service) sweepLoop(ctx context.Context) {
 		if pause.For(ctx, s.cfg.Every) != nil {
 			return
 		}
-		if !s.topics.LeadsCluster() || len(s.buckets.Claimed()) == 0 || s.mayDelete() != nil {
+		if !s.topics.LeadsCluster() || len(s.buckets.Claimed()) == 0 || s.checkDeleteAllowed() != nil {
 			continue
 		}
-		swept, err := s.Buckets(ctx, false)
+		swept, err := s.SweepBuckets(ctx, false)
 		if err != nil && ctx.Err() == nil {
 			s.log.WarnContext(ctx, "bucket sweep did not complete", "error", err)
 		}
@@ -107,9 +107,9 @@ type Swept struct {
 	Fault string
 }
 
-// Buckets deletes obsolete objects from all of the cluster's buckets; a dry run only reports them. A failing bucket does not stop the others, and results are returned along with the error. Errors: storage.ErrUnavailable (a bucket is unreachable, or none is configured), storage.ErrConflict (a clone owns the bucket, the clock is untrusted, or tiering is paused).
-func (s *Service) Buckets(ctx context.Context, dryRun bool) (out []Swept, err error) {
-	if err := s.mayDelete(); err != nil && !dryRun {
+// SweepBuckets deletes obsolete objects from all of the cluster's buckets; a dry run only reports them. A failing bucket does not stop the others, and results are returned along with the error. Errors: storage.ErrUnavailable (a bucket is unreachable, or none is configured), storage.ErrConflict (a clone owns the bucket, the clock is untrusted, or tiering is paused).
+func (s *Service) SweepBuckets(ctx context.Context, dryRun bool) (out []Swept, err error) {
+	if err := s.checkDeleteAllowed(); err != nil && !dryRun {
 		return nil, err
 	}
 	urls := s.buckets.Claimed()
@@ -134,14 +134,14 @@ func (s *Service) sweepOne(ctx context.Context, url string, dryRun bool) (none R
 	}
 	if !dryRun {
 		if err := b.Wait(ctx); errors.Is(err, claim.ErrTaken) {
-			return none, claim.Taken(url)
+			return none, claim.TakenError(url)
 		} else if err != nil {
 			return none, fmt.Errorf("sweep bucket %s: %w", url, err)
 		}
 	}
 	borrowed, err := s.readBorrowed(ctx)
 	if err == nil && !dryRun {
-		err = s.mayDelete()
+		err = s.checkDeleteAllowed()
 	}
 	if err != nil {
 		return none, err
@@ -150,15 +150,15 @@ func (s *Service) sweepOne(ctx context.Context, url string, dryRun bool) (none R
 		if borrowed[n] {
 			return verdict{Live: true}
 		}
-		return s.judge(n)
+		return s.classifyObject(n)
 	}
-	return sweepBucket(ctx, b, options{Cluster: s.buckets.Cluster, Judge: judge, JudgeTopic: s.judgeTopic, Grace: s.cfg.Grace, Now: time.Now(), DryRun: dryRun})
+	return sweepBucket(ctx, b, options{Cluster: s.buckets.Cluster, Classify: judge, ClassifyTopic: s.classifyTopic, Grace: s.cfg.Grace, Now: time.Now(), DryRun: dryRun})
 }
 
-// judge classifies an object from cached metadata. Staleness is safe because deletion marks are permanent.
-func (s *Service) judge(n tiering.Name) verdict {
-	if v := s.condemned(metadata.Name{Segment: n.Segment, Attempt: n.Attempt}); v.Condemned != "" {
-		v.Held = s.expired(n)
+// classifyObject classifies an object from cached metadata. Staleness is safe because deletion marks are permanent.
+func (s *Service) classifyObject(n tiering.Name) verdict {
+	if v := s.deletionVerdict(metadata.Name{Segment: n.Segment, Attempt: n.Attempt}); v.DeleteReason != "" {
+		v.Held = s.isExpiredObject(n)
 		return v
 	}
 	t, ok := s.topics.CachedTopicByUID(n.Segment.Range.Topic)
@@ -169,8 +169,8 @@ func (s *Service) judge(n tiering.Name) verdict {
 	return verdict{Live: seg != nil && seg.Base == n.Base && seg.Attempt >= n.Attempt}
 }
 
-// expired reports whether the obsolete key n is still a segment's current object. RemoveDeleted deletes those, after the manifest is updated.
-func (s *Service) expired(n tiering.Name) bool {
+// isExpiredObject reports whether the obsolete key n is still a segment's current object. RemoveDeleted deletes those, after the manifest is updated.
+func (s *Service) isExpiredObject(n tiering.Name) bool {
 	t := s.topics.Active(n.Segment.Range.Topic)
 	if t == nil {
 		return false
@@ -179,30 +179,30 @@ func (s *Service) expired(n tiering.Name) bool {
 	return seg != nil && seg.Object != nil && seg.Object.Origin == nil && buckets.Name(seg) == n
 }
 
-// judgeTopic is classifyObject for a whole topic.
-func (s *Service) judgeTopic(uid storage.TopicUID) verdict {
-	return s.condemned(metadata.Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, OfTopic: true})
+// classifyTopic is classifyObject for a whole topic.
+func (s *Service) classifyTopic(uid storage.TopicUID) verdict {
+	return s.deletionVerdict(metadata.Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, OfTopic: true})
 }
 
-func (s *Service) condemned(n metadata.Name) (v verdict) {
+func (s *Service) deletionVerdict(n metadata.Name) (v verdict) {
 	why, since := s.topics.Condemned(n)
 	if why == "" {
 		return v
 	}
 	_, here := s.topics.CachedTopicByUID(n.Segment.Range.Topic)
-	v.Condemned, v.Forgotten = why, !here
+	v.DeleteReason, v.TopicRemoved = why, !here
 	if since > 0 {
 		v.Since = time.Unix(0, int64(since))
 	}
 	return v
 }
 
-// mayDelete returns storage.ErrConflict if the clock is untrusted or tiering is paused, when an operator may be copying the bucket.
-func (s *Service) mayDelete() error {
+// checkDeleteAllowed returns storage.ErrConflict if the clock is untrusted or tiering is paused, when an operator may be copying the bucket.
+func (s *Service) checkDeleteAllowed() error {
 	if s.topics.Paused() {
 		return fmt.Errorf("cannot delete from buckets while tiering is paused: run `malachi tiering resume`: %w", storage.ErrConflict)
 	}
-	if why := s.topics.Clock(); why != "" {
+	if why := s.topics.ClockFault(); why != "" {
 		return fmt.Errorf("clock_skew: %s: nothing is expired or deleted: %w", why, storage.ErrConflict)
 	}
 	return nil
@@ -210,16 +210,16 @@ func (s *Service) mayDelete() error {
 
 // Bounds for the interval between local sweeps.
 const (
-	localEvery  = 30 * time.Second
-	localLatest = 10 * time.Minute // with very many replicas
+	minLocalInterval = 30 * time.Second
+	maxLocalInterval = 10 * time.Minute // with very many replicas
 )
 
 // sweepLocalLoop periodically sweeps this broker's disk, independently of the buckets.
 func (s *Service) sweepLocalLoop(ctx context.Context) {
-	for wait := localEvery; pause.For(ctx, wait) == nil; {
+	for wait := minLocalInterval; pause.For(ctx, wait) == nil; {
 		began := time.Now()
 		s.sweepLocal(ctx)
-		wait = pause.ScanInterval(time.Since(began), localEvery, localLatest)
+		wait = pause.ScanInterval(time.Since(began), minLocalInterval, maxLocalInterval)
 	}
 }
 
@@ -232,7 +232,7 @@ func (s *Service) sweepLocal(ctx context.Context) {
 	}
 	for _, id := range here {
 		why, _ := s.topics.Condemned(metadata.Name{Segment: id})
-		if why == "" || s.deleting(id) {
+		if why == "" || s.isTopicDeleting(id) {
 			continue
 		}
 		if err := s.deps.Disk.Drop(ctx, id); err != nil {
@@ -245,8 +245,8 @@ func (s *Service) sweepLocal(ctx context.Context) {
 	}
 }
 
-// deleting reports whether a segment's topic is being deleted, in which case its coordinator removes the replicas.
-func (s *Service) deleting(id storage.SegmentID) bool {
+// isTopicDeleting reports whether a segment's topic is being deleted, in which case its coordinator removes the replicas.
+func (s *Service) isTopicDeleting(id storage.SegmentID) bool {
 	t, ok := s.topics.CachedTopicByUID(id.Range.Topic)
 	return ok && t.State == metadata.TopicDeleting
 }

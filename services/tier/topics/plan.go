@@ -8,12 +8,12 @@ import (
 
 // Plan returns the tiering actions that are due for a topic. terse omits the explanations.
 func (v *View) Plan(t *metadata.Topic, terse bool) tiering.Plan {
-	return tiering.Make(tiering.Input{Now: v.Time(), ClockTrusted: v.Clock() == "", Policy: v.Policy(t), Ranges: Ranges(t, nil), Terse: terse})
+	return tiering.Make(tiering.Input{Now: v.Now(), ClockTrusted: v.ClockFault() == "", Policy: v.Policy(t), Ranges: Ranges(t, nil), Terse: terse})
 }
 
 // Preview returns the actions that policy p would cause, including evictions after the uploads. It assumes a trusted clock, because an untrusted one only delays deletions.
 func (v *View) Preview(t *metadata.Topic, p tiering.Policy) tiering.Plan {
-	in := tiering.Input{Now: v.Time(), ClockTrusted: true, Policy: v.Whole(p), Ranges: Ranges(t, nil)}
+	in := tiering.Input{Now: v.Now(), ClockTrusted: true, Policy: v.WithDefaults(p), Ranges: Ranges(t, nil)}
 	var uploads []tiering.Action
 	done := map[storage.SegmentID]bool{}
 	for _, a := range tiering.Make(in).Actions {

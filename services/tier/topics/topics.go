@@ -39,14 +39,14 @@ type View struct {
 	ProducerExpiry time.Duration
 	// PolicyOf returns a topic's policy, without the broker's defaults.
 	PolicyOf func(*metadata.Topic) tiering.Policy
-	// Clock returns the reason to distrust this broker's clock, or "".
-	Clock func() string
-	// Gone reports whether a broker is down.
-	Gone func(storage.BrokerID) bool
+	// ClockFault returns the reason to distrust this broker's clock, or "".
+	ClockFault func() string
+	// IsDown reports whether a broker is down.
+	IsDown func(storage.BrokerID) bool
 }
 
-// Time returns the current time as a metadata timestamp.
-func (v *View) Time() storage.Time { return storage.Time(time.Now().UnixNano()) }
+// Now returns the current time as a metadata timestamp.
+func (v *View) Now() storage.Time { return storage.Time(time.Now().UnixNano()) }
 
 // Paused reports whether an operator has paused uploads, eviction and retention. Reads are unaffected.
 func (v *View) Paused() bool { return v.CachedState().TieringPaused }
@@ -55,10 +55,10 @@ func (v *View) Paused() bool { return v.CachedState().TieringPaused }
 func (v *View) Place(url string) root.Place { return v.CachedState().Place(url) }
 
 // Policy returns a topic's policy with this broker's defaults applied.
-func (v *View) Policy(t *metadata.Topic) tiering.Policy { return v.Whole(v.PolicyOf(t)) }
+func (v *View) Policy(t *metadata.Topic) tiering.Policy { return v.WithDefaults(v.PolicyOf(t)) }
 
-// Whole applies this broker's defaults to p.
-func (v *View) Whole(p tiering.Policy) tiering.Policy {
+// WithDefaults applies this broker's defaults to p.
+func (v *View) WithDefaults(p tiering.Policy) tiering.Policy {
 	p.ProducerExpiry = v.ProducerExpiry
 	p.Bucket = cmp.Or(p.Bucket, v.Bucket)
 	if p.Bucket == "" {
@@ -80,8 +80,8 @@ func (v *View) All() iter.Seq[*metadata.Topic] {
 	}
 }
 
-// Closed iterates over a topic's sealed and abandoned segments, range by range.
-func Closed(t *metadata.Topic) iter.Seq[*metadata.Segment] {
+// SealedSegments iterates over a topic's sealed and abandoned segments, range by range.
+func SealedSegments(t *metadata.Topic) iter.Seq[*metadata.Segment] {
 	return func(yield func(*metadata.Segment) bool) {
 		for _, r := range t.Ranges() {
 			for _, seg := range r.Closed {
@@ -111,27 +111,27 @@ func (v *View) LeadsCluster() bool {
 	return len(vs) > 0 && v.Leader(slices.Min(vs))
 }
 
-// Holder returns the first live broker in a segment's replica set, or 0.
-func (v *View) Holder(seg *metadata.Segment) storage.BrokerID {
+// FirstLiveReplica returns the first live broker in a segment's replica set, or 0.
+func (v *View) FirstLiveReplica(seg *metadata.Segment) storage.BrokerID {
 	for _, b := range seg.Replicas {
-		if b == v.Self || !v.Gone(b) {
+		if b == v.Self || !v.IsDown(b) {
 			return b
 		}
 	}
 	return 0
 }
 
-// LookEvery is how often changed topics are scanned.
-const LookEvery = time.Second
+// PollInterval is how often changed topics are scanned.
+const PollInterval = time.Second
 
-// FullEvery is how often all topics are scanned, for time-based actions.
-const FullEvery = 30 * time.Second
+// FullScanInterval is how often all topics are scanned, for time-based actions.
+const FullScanInterval = 30 * time.Second
 
-// Each calls fn for changed topics every PollInterval, which coalesces changes, and for all topics every FullScanInterval, until ctx is done. also, if not nil, is called after each scan and on each wake.
-func (v *View) Each(ctx context.Context, fn func(context.Context, *metadata.Topic), also func(context.Context), wake <-chan struct{}) {
+// ScanLoop calls fn for changed topics every PollInterval, which coalesces changes, and for all topics every FullScanInterval, until ctx is done. also, if not nil, is called after each scan and on each wake.
+func (v *View) ScanLoop(ctx context.Context, fn func(context.Context, *metadata.Topic), also func(context.Context), wake <-chan struct{}) {
 	w := v.Watch()
 	defer w.Close()
-	tick := time.NewTicker(LookEvery)
+	tick := time.NewTicker(PollInterval)
 	defer tick.Stop()
 	var last time.Time
 	var policies uint64
@@ -146,7 +146,7 @@ func (v *View) Each(ctx context.Context, fn func(context.Context, *metadata.Topi
 		}
 		st := v.CachedState()
 		now, version := time.Now(), st.PolicyVersion+st.TieringVersion
-		if changes := w.Take(); changes.All || version != policies || now.Sub(last) >= FullEvery || now.Before(last) {
+		if changes := w.Take(); changes.All || version != policies || now.Sub(last) >= FullScanInterval || now.Before(last) {
 			last, policies = now, version
 			for t := range v.All() {
 				if fn(ctx, t); ctx.Err() != nil {

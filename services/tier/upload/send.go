@@ -35,7 +35,7 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // Send uploads a segment file of size bytes, including its footer, without buffering it. It first verifies every batch and the digest, and recomputes the footer. The store must confirm the checksum of these verified bytes, so later corruption of the file fails the upload (INV-T13). On success the object is durable. Errors: storage.ErrCorrupt (the file does not match the metadata), or objectstore's. After an objectstore.Unknown error the object may exist, and ErrExists means that another upload used the key. A key must not be reused.
 func Send(ctx context.Context, b objectstore.Bucket, file io.ReaderAt, size int64, job Job) (Result, error) {
 	key := job.Name.Key(job.Cluster)
-	content, err := verified(ctx, file, size, job)
+	content, err := verifyContent(ctx, file, size, job)
 	if err != nil {
 		return Result{}, fmt.Errorf("upload %s: %w", key, err)
 	}
@@ -48,8 +48,8 @@ func Send(ctx context.Context, b objectstore.Bucket, file io.ReaderAt, size int6
 	return Result{Key: key, Bytes: size}, nil
 }
 
-// verified verifies the file against job and returns its content with the checksum of the verified bytes.
-func verified(ctx context.Context, file io.ReaderAt, size int64, job Job) (objectstore.Content, error) {
+// verifyContent verifies the file against job and returns its content with the checksum of the verified bytes.
+func verifyContent(ctx context.Context, file io.ReaderAt, size int64, job Job) (objectstore.Content, error) {
 	h, raw, err := segment.ReadHeader(file)
 	if err != nil {
 		return objectstore.Content{}, err
@@ -75,18 +75,18 @@ func verified(ctx context.Context, file io.ReaderAt, size int64, job Job) (objec
 		return objectstore.Content{}, fmt.Errorf("the file has %d bytes, with its footer it should have %d: %w", size, t.Pos+int64(len(footer)), storage.ErrCorrupt)
 	}
 	sum = crc32.Update(sum, castagnoli, footer)
-	return objectstore.Content{Bytes: &renewed{file, t.Pos, footer}, Size: size, CRC32C: sum}, nil
+	return objectstore.Content{Bytes: &footerOverlay{file, t.Pos, footer}, Size: size, CRC32C: sum}, nil
 }
 
-// renewed replaces a file's possibly corrupt footer with a recomputed one.
-type renewed struct {
+// footerOverlay replaces a file's possibly corrupt footer with a recomputed one.
+type footerOverlay struct {
 	file   io.ReaderAt
 	data   int64 // bytes before the footer
 	footer []byte
 }
 
 // ReadAt implements io.ReaderAt.
-func (r *renewed) ReadAt(p []byte, off int64) (n int, err error) {
+func (r *footerOverlay) ReadAt(p []byte, off int64) (n int, err error) {
 	if off < r.data {
 		if n, err = r.file.ReadAt(p[:min(int64(len(p)), r.data-off)], off); n == len(p) || off+int64(n) < r.data {
 			return n, err

@@ -53,7 +53,7 @@ func stored(t *testing.T, s *memstore.Store, job Job) []byte {
 }
 
 // The object equals the file, with a corrupt footer repaired. Any other mismatch stores nothing.
-func TestUploadedIsWhatIsRecorded(t *testing.T) {
+func TestUploadMatchesMetadata(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T13")
 	file, job := sealed(t, 5)
 	s := memstore.New(memstore.Config{})
@@ -108,7 +108,7 @@ func (r *rotting) ReadAt(p []byte, off int64) (int, error) {
 }
 
 // The file changes between verification and sending. The checksum catches it and no object remains.
-func TestBytesThatRotBeforeTheyAreSent(t *testing.T) {
+func TestCorruptionAfterVerifyFailsUpload(t *testing.T) {
 	inv.Covers(t, "INV-T13")
 	file, job := sealed(t, 5)
 	for at := range int64(len(file) - 200) {
@@ -123,7 +123,7 @@ func TestBytesThatRotBeforeTheyAreSent(t *testing.T) {
 }
 
 // Different content under the same key fails; identical content succeeds.
-func TestNameIsUsedOnce(t *testing.T) {
+func TestKeyIsNeverOverwritten(t *testing.T) {
 	inv.Covers(t, "INV-T3")
 	file, job := sealed(t, 3)
 	s := memstore.New(memstore.Config{})
@@ -139,7 +139,7 @@ func TestNameIsUsedOnce(t *testing.T) {
 }
 
 // A successful upload leaves the exact bytes. A failed one leaves those or nothing.
-func TestHostileStore(t *testing.T) {
+func TestUploadIsAtomicUnderStoreFaults(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T9")
 	file, job := sealed(t, 3)
 	kinds := []memstore.FaultKind{memstore.Throttle503, memstore.Internal500, memstore.Denied403, memstore.Expired403, memstore.Conflict409, memstore.Precondition412,
@@ -149,7 +149,7 @@ func TestHostileStore(t *testing.T) {
 			for _, bare := range []bool{false, true} {
 				synctest.Test(t, func(t *testing.T) {
 					s := memstore.New(memstore.Config{NoChecksums: bare})
-					b := retry.Wrap(s, retry.Config{Silence: 5 * time.Second})
+					b := retry.Wrap(s, retry.Config{IdleTimeout: 5 * time.Second})
 					s.Inject(memstore.Fault{Kind: kind, Op: memstore.Put, Times: times})
 					ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 					defer cancel()
@@ -171,9 +171,9 @@ func TestHostileStore(t *testing.T) {
 	}
 }
 
-func TestRenewedFooter(t *testing.T) {
+func TestFooterOverlayReadsAnyRange(t *testing.T) {
 	whole := []byte("header and batches, then a footer")
-	r := &renewed{file: bytes.NewReader(append(bytes.Clone(whole[:20]), "rotten       "...)), data: 20, footer: whole[20:]}
+	r := &footerOverlay{file: bytes.NewReader(append(bytes.Clone(whole[:20]), "rotten       "...)), data: 20, footer: whole[20:]}
 	if err := iotest.TestReader(io.NewSectionReader(r, 0, int64(len(whole))), whole); err != nil {
 		t.Error(err)
 	}

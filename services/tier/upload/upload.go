@@ -34,8 +34,8 @@ type ControlPlane interface {
 
 // Disk gives access to this broker's segment replicas.
 type Disk interface {
-	// OpenCopy opens a sealed local replica, including its footer, until done is called.
-	OpenCopy(storage.SegmentID) (file io.ReaderAt, size int64, done func(), err error)
+	// OpenSealed opens a sealed local replica, including its footer, until done is called.
+	OpenSealed(storage.SegmentID) (file io.ReaderAt, size int64, done func(), err error)
 	// Check verifies a sealed local replica against the metadata.
 	Check(*metadata.Segment) error
 	// Damaged reports a corrupt local replica. It does not block.
@@ -51,45 +51,45 @@ type Deps struct {
 	Buckets      *buckets.Buckets
 	ControlPlane ControlPlane
 	Disk         Disk
-	// Explain makes sure that the bucket has a manifest for the segment. It must succeed before the upload.
-	Explain func(context.Context, *buckets.Bucket, *metadata.Topic, *metadata.Segment) error
-	Logger  *slog.Logger
+	// EnsureManifest makes sure that the bucket has a manifest for the segment. It must succeed before the upload.
+	EnsureManifest func(context.Context, *buckets.Bucket, *metadata.Topic, *metadata.Segment) error
+	Logger         *slog.Logger
 }
 
 // Service uploads the segments that this broker is responsible for.
 type Service struct {
-	deps    Deps
-	log     *slog.Logger
-	topics  *topics.View
-	buckets *buckets.Buckets
-	queue   queue
-	pace    pace
+	deps     Deps
+	log      *slog.Logger
+	topics   *topics.View
+	buckets  *buckets.Buckets
+	queue    queue
+	throttle throttle
 }
 
 // New returns the service. It does no I/O.
 func New(deps Deps) *Service {
 	return &Service{
-		deps: deps, log: deps.Logger, topics: deps.Topics, buckets: deps.Buckets, pace: pace{appended: deps.Disk.Appended, room: deps.Disk.Room, now: time.Now},
+		deps: deps, log: deps.Logger, topics: deps.Topics, buckets: deps.Buckets, throttle: throttle{appended: deps.Disk.Appended, room: deps.Disk.Room, now: time.Now},
 		queue: queue{
 			wanted: map[storage.TopicUID][]job{}, since: map[storage.SegmentID]time.Time{}, busy: map[storage.SegmentID]*buckets.Bucket{}, refused: map[storage.TopicUID]time.Time{},
-			rotten: map[storage.SegmentID]*pause.Breaker{}, freed: make(chan struct{}, 1),
+			corrupt: map[storage.SegmentID]*pause.Breaker{}, freed: make(chan struct{}, 1),
 		},
 	}
 }
 
 const (
-	// most is how many uploads run at a time on this broker.
-	most = 2
-	// takeOver, plus one second per MiB, is how long each replica waits for the previous one to upload.
-	takeOver = 15 * time.Minute
-	// Most limits one upload attempt.
-	Most = 6 * time.Hour
+	// maxConcurrent is how many uploads run at a time on this broker.
+	maxConcurrent = 2
+	// takeoverDelay, plus one second per MiB, is how long each replica waits for the previous one to upload.
+	takeoverDelay = 15 * time.Minute
+	// Timeout limits one upload attempt.
+	Timeout = 6 * time.Hour
 	// recordPause is the delay between attempts to record an object.
 	recordPause = time.Second
 	// refusedPause is the delay for a topic whose objects the store rejects.
 	refusedPause = time.Minute
 	// Backoff bounds for retrying a corrupt replica, which may have been repaired.
-	rottenFirst, rottenLast = time.Minute, time.Hour
+	corruptRetryMin, corruptRetryMax = time.Minute, time.Hour
 )
 
 // job is a segment that this broker may have to upload.
@@ -102,11 +102,11 @@ type job struct {
 func (s *Service) Run(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
-	s.topics.Each(ctx, func(_ context.Context, t *metadata.Topic) { s.wantUploads(t) }, func(ctx context.Context) { s.startUploads(ctx, &running) }, s.queue.freed)
+	s.topics.ScanLoop(ctx, func(_ context.Context, t *metadata.Topic) { s.refreshQueue(t) }, func(ctx context.Context) { s.startUploads(ctx, &running) }, s.queue.freed)
 }
 
-// wantUploads recomputes which of a topic's local segments need uploading.
-func (s *Service) wantUploads(t *metadata.Topic) {
+// refreshQueue recomputes which of a topic's local segments need uploading.
+func (s *Service) refreshQueue(t *metadata.Topic) {
 	u := &s.queue
 	before := u.wanted[t.UID]
 	delete(u.wanted, t.UID)
@@ -133,7 +133,7 @@ func (s *Service) wantUploads(t *metadata.Topic) {
 	defer u.mu.Unlock()
 	for _, old := range before {
 		if !wanted[old.seg.ID] {
-			u.forget(old.seg.ID)
+			u.forgetSegment(old.seg.ID)
 		}
 	}
 }
@@ -148,17 +148,17 @@ func (s *Service) startUploads(ctx context.Context, running *sync.WaitGroup) {
 		p := s.topics.Policy(j.topic)
 		b, err := s.buckets.Get(ctx, p.Bucket)
 		if err != nil {
-			if now.Sub(u.told) > pause.WarnInterval {
-				u.told = now
+			if now.Sub(u.lastWarned) > pause.WarnInterval {
+				u.lastWarned = now
 				s.log.WarnContext(ctx, "bucket cannot be used: segments stay local until it can", "bucket", p.Bucket, "error", err)
 			}
 			continue
 		}
-		if b.May() != nil || b.Writes.IsOpen(now) || !u.take(j.seg.ID, b, now) {
+		if b.CheckWritable() != nil || b.Writes.IsOpen(now) || !u.acquireSlot(j.seg.ID, b, now) {
 			continue
 		}
 		running.Go(func() {
-			u.give(j.seg.ID, s.uploadOne(ctx, b, j.topic, j.seg, p))
+			u.releaseSlot(j.seg.ID, s.uploadOne(ctx, b, j.topic, j.seg, p))
 		})
 	}
 }
@@ -168,7 +168,7 @@ func (s *Service) dueUploads(now time.Time) (due []job) {
 	u := &s.queue
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if u.running(now) >= most {
+	if u.countRunning(now) >= maxConcurrent {
 		return nil
 	}
 	for uid, jobs := range u.wanted {
@@ -180,19 +180,19 @@ func (s *Service) dueUploads(now time.Time) (due []job) {
 		record := s.topics.Active(uid) // the queue may be stale
 		if record == nil {             // deleted topics are no longer scanned
 			for _, j := range jobs {
-				u.forget(j.seg.ID)
+				u.forgetSegment(j.seg.ID)
 			}
 			delete(u.wanted, uid)
 			continue
 		}
 		for _, j := range jobs {
-			if taken == most {
+			if taken == maxConcurrent {
 				break
 			}
 			if j.seg = record.Segment(j.seg.ID); j.seg == nil || j.seg.Object != nil && !j.seg.Outdated() || j.seg.DeleteTime() != 0 {
 				continue
 			}
-			if u.busy[j.seg.ID] == nil && !u.rotten[j.seg.ID].IsOpen(now) && s.myTurn(j.seg, now) {
+			if u.busy[j.seg.ID] == nil && !u.corrupt[j.seg.ID].IsOpen(now) && s.isUploader(j.seg, now) {
 				due = append(due, j)
 				taken++
 			}
@@ -202,32 +202,32 @@ func (s *Service) dueUploads(now time.Time) (due []job) {
 	return due
 }
 
-// myTurn reports whether this broker should upload a segment: it is the first live replica, or the earlier ones have timed out. Concurrent uploaders are safe, because the later attempt wins.
-func (s *Service) myTurn(seg *metadata.Segment, now time.Time) bool {
+// isUploader reports whether this broker should upload a segment: it is the first live replica, or the earlier ones have timed out. Concurrent uploaders are safe, because the later attempt wins.
+func (s *Service) isUploader(seg *metadata.Segment, now time.Time) bool {
 	before := 0
 	for _, b := range seg.Replicas {
 		if b == s.topics.Self {
 			break
 		}
-		if !s.topics.Gone(b) {
+		if !s.topics.IsDown(b) {
 			before++
 		}
 	}
-	patience := takeOver + time.Duration(seg.DataBytes>>20)*time.Second
+	patience := takeoverDelay + time.Duration(seg.DataBytes>>20)*time.Second
 	return before == 0 || now.Sub(s.queue.since[seg.ID]) > time.Duration(before)*patience
 }
 
 // uploadOne uploads a segment, records its object, and reports whether it succeeded.
 func (s *Service) uploadOne(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment, p tiering.Policy) bool {
-	ctx, cancel := context.WithTimeout(ctx, Most)
+	ctx, cancel := context.WithTimeout(ctx, Timeout)
 	defer cancel()
-	file, size, done, err := s.deps.Disk.OpenCopy(seg.ID)
+	file, size, done, err := s.deps.Disk.OpenSealed(seg.ID)
 	if errors.Is(err, storage.ErrUnavailable) { // not yet sealed locally; the next scan retries
 		s.log.DebugContext(ctx, "local replica is not sealed yet", "segment", seg.ID.String())
 		return false
 	}
 	if err == nil {
-		err = s.bring(ctx, b, t, seg, p, file, size)
+		err = s.uploadAndRecord(ctx, b, t, seg, p, file, size)
 		done()
 	}
 	switch {
@@ -239,9 +239,9 @@ func (s *Service) uploadOne(ctx context.Context, b *buckets.Bucket, t *metadata.
 	case errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, objectstore.ErrUnavailable) && s.deps.Disk.Check(seg) != nil: // otherwise the store corrupted it
 		s.log.WarnContext(ctx, "local replica is corrupt; it will be repaired before upload", "segment", seg.ID.String(), "error", err)
 		s.deps.Disk.Damaged(seg.ID)
-		s.queue.setBack(seg.ID, time.Now(), err)
+		s.queue.backOffCorrupt(seg.ID, time.Now(), err)
 	case errors.Is(err, objectstore.ErrInvalid): // such as an unknown storage class; other topics continue
-		s.queue.refuse(t.UID, time.Now().Add(refusedPause))
+		s.queue.deferTopic(t.UID, time.Now().Add(refusedPause))
 		b.Writes.SetError(err)
 		s.log.WarnContext(ctx, "the store rejected an upload; check the topic's policy", "topic", t.Name, "segment", seg.ID.String(), "bucket", b.URL, "error", err)
 	default:
@@ -253,40 +253,40 @@ func (s *Service) uploadOne(ctx context.Context, b *buckets.Bucket, t *metadata.
 
 // queue tracks pending and running uploads. The Run loop owns the fields above mu.
 type queue struct {
-	wanted map[storage.TopicUID][]job // by topic, oldest seal first
-	since  map[storage.SegmentID]time.Time
-	told   time.Time // about an unusable bucket
+	wanted     map[storage.TopicUID][]job // by topic, oldest seal first
+	since      map[storage.SegmentID]time.Time
+	lastWarned time.Time // about an unusable bucket
 
 	mu      sync.Mutex
 	busy    map[storage.SegmentID]*buckets.Bucket
 	refused map[storage.TopicUID]time.Time       // retry times of topics that the store rejected
-	rotten  map[storage.SegmentID]*pause.Breaker // replicas that failed verification
+	corrupt map[storage.SegmentID]*pause.Breaker // replicas that failed verification
 	freed   chan struct{}                        // an upload has ended
 }
 
-// take marks an upload as running if a slot is free.
-func (u *queue) take(id storage.SegmentID, b *buckets.Bucket, now time.Time) bool {
+// acquireSlot marks an upload as running if a slot is free.
+func (u *queue) acquireSlot(id storage.SegmentID, b *buckets.Bucket, now time.Time) bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if u.running(now) >= most {
+	if u.countRunning(now) >= maxConcurrent {
 		return false
 	}
 	u.busy[id] = b
 	return true
 }
 
-// running counts running uploads, excluding those on hung mounts so that they do not occupy slots. Called with mu held.
-func (u *queue) running(now time.Time) (n int) {
+// countRunning counts running uploads, excluding those on hung mounts so that they do not occupy slots. Called with mu held.
+func (u *queue) countRunning(now time.Time) (n int) {
 	for _, b := range u.busy {
-		if !b.Hangs(now) {
+		if !b.IsHung(now) {
 			n++
 		}
 	}
 	return n
 }
 
-// give marks an upload as finished. It wakes the loop on success; failures wait for the next scan.
-func (u *queue) give(id storage.SegmentID, worked bool) {
+// releaseSlot marks an upload as finished. It wakes the loop on success; failures wait for the next scan.
+func (u *queue) releaseSlot(id storage.SegmentID, worked bool) {
 	u.mu.Lock()
 	delete(u.busy, id)
 	u.mu.Unlock()
@@ -299,24 +299,24 @@ func (u *queue) give(id storage.SegmentID, worked bool) {
 	}
 }
 
-func (u *queue) refuse(uid storage.TopicUID, until time.Time) {
+func (u *queue) deferTopic(uid storage.TopicUID, until time.Time) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.refused[uid] = until
 }
 
-// setBack delays the next attempt for a corrupt replica.
-func (u *queue) setBack(id storage.SegmentID, now time.Time, err error) {
+// backOffCorrupt delays the next attempt for a corrupt replica.
+func (u *queue) backOffCorrupt(id storage.SegmentID, now time.Time, err error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if u.rotten[id] == nil {
-		u.rotten[id] = &pause.Breaker{First: rottenFirst, Last: rottenLast}
+	if u.corrupt[id] == nil {
+		u.corrupt[id] = &pause.Breaker{First: corruptRetryMin, Last: corruptRetryMax}
 	}
-	u.rotten[id].Trip(now, err)
+	u.corrupt[id].Trip(now, err)
 }
 
-// forget drops the state of a segment that no longer needs uploading. Called with mu held.
-func (u *queue) forget(id storage.SegmentID) {
+// forgetSegment drops the state of a segment that no longer needs uploading. Called with mu held.
+func (u *queue) forgetSegment(id storage.SegmentID) {
 	delete(u.since, id)
-	delete(u.rotten, id)
+	delete(u.corrupt, id)
 }

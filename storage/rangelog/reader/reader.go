@@ -55,8 +55,8 @@ func (h *Hints) add(o storage.Offset, pos int64) {
 	h.mu.Unlock()
 }
 
-// Forget clears the hints after the file was truncated.
-func (h *Hints) Forget() {
+// Reset clears the hints after the file was truncated.
+func (h *Hints) Reset() {
 	h.mu.Lock()
 	h.ring = [len(h.ring)]hint{}
 	h.mu.Unlock()
@@ -84,7 +84,7 @@ func (h *Hints) Read(id storage.SegmentID, src Source, from storage.Offset, limi
 		return nil, fmt.Errorf("read %s: no memory for a page: %w", id, storage.ErrOverloaded)
 	}
 	for {
-		got, next, need, err := collect(src.File, t, pos, from, limit, buf, nil)
+		got, next, need, err := readBatches(src.File, t, pos, from, limit, buf, nil)
 		if err != nil {
 			return nil, fmt.Errorf("read %s: %w", id, err)
 		}
@@ -104,8 +104,8 @@ func (h *Hints) Read(id storage.SegmentID, src Source, from storage.Offset, limi
 	}
 }
 
-// collect reads into buf at pos and returns the batches that end after from and at or before limit. next is the position after the last batch consumed. need is the size of the batch at next if it did not fit.
-func collect(f vfs.File, t *segment.Tally, pos int64, from storage.Offset, limit storage.End, buf []byte, out []Batch) (_ []Batch, next int64, need int, err error) {
+// readBatches reads into buf at pos and returns the batches that end after from and at or before limit. next is the position after the last batch consumed. need is the size of the batch at next if it did not fit.
+func readBatches(f vfs.File, t *segment.Tally, pos int64, from storage.Offset, limit storage.End, buf []byte, out []Batch) (_ []Batch, next int64, need int, err error) {
 	n, err := f.ReadAt(buf[:min(int64(len(buf)), t.Pos-pos)], pos)
 	if err != nil && !errors.Is(err, io.EOF) {
 		return out, pos, 0, fmt.Errorf("at byte %d: %w", pos, err)
@@ -117,7 +117,7 @@ func collect(f vfs.File, t *segment.Tally, pos int64, from storage.Offset, limit
 		}
 		h, err := batch.ParseHeader(b)
 		if err != nil {
-			return damaged(out, pos, err)
+			return stopAtDamage(out, pos, err)
 		}
 		size := h.Size()
 		if size > len(b) {
@@ -128,7 +128,7 @@ func collect(f vfs.File, t *segment.Tally, pos int64, from storage.Offset, limit
 		}
 		if h.End() > storage.EndBefore(from) {
 			if _, err := batch.Verify(b[:size]); err != nil {
-				return damaged(out, pos, err)
+				return stopAtDamage(out, pos, err)
 			}
 			out = append(out, Batch{h, b[:size:size]})
 		}
@@ -139,8 +139,8 @@ func collect(f vfs.File, t *segment.Tally, pos int64, from storage.Offset, limit
 	}
 }
 
-// damaged returns the batches read before a corrupt one, or the error if there are none. The next read then reports it.
-func damaged(out []Batch, pos int64, why error) ([]Batch, int64, int, error) {
+// stopAtDamage returns the batches read before a corrupt one, or the error if there are none. The next read then reports it.
+func stopAtDamage(out []Batch, pos int64, why error) ([]Batch, int64, int, error) {
 	if len(out) > 0 {
 		return out, pos, 0, nil
 	}

@@ -7,7 +7,7 @@ import (
 	"sync"
 
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/rangelog/folder"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/segment"
 	"github.com/malachilog/malachi/storage/vfs"
 )
@@ -111,7 +111,7 @@ func (c *Cache) Close() error {
 
 // Open opens the file of a segment that is not live. The footer must be intact; see layout.RebuildIndex. A header-only file is left by a failed open and yields storage.ErrUnknownSegment. The caller closes File.
 func Open(fsys vfs.FS, id storage.SegmentID) (*Sealed, error) {
-	name := folder.FileName(id)
+	name := layout.FileName(id)
 	f, err := fsys.Open(name)
 	if vfs.IsNotExist(err) {
 		return nil, fmt.Errorf("segment %s: %w", id, storage.ErrUnknownSegment)

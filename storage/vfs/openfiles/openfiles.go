@@ -14,10 +14,10 @@ import (
 )
 
 const (
-	// mostOpen caps the default limit, which is a quarter of the process's descriptors.
-	mostOpen = 4096
-	// fewestOpen is the minimum needed to make progress.
-	fewestOpen = 16
+	// maxDefaultLimit caps the default limit, which is a quarter of the process's descriptors.
+	maxDefaultLimit = 4096
+	// minDefaultLimit is the minimum needed to make progress.
+	minDefaultLimit = 16
 	// SyncEach is up to how many dirty files are synced one by one; above it one call syncs the whole file system.
 	SyncEach = 64
 	// cleanSearch is how many least recently used files are searched for one that needs no fsync.
@@ -36,12 +36,12 @@ type Pool struct {
 
 // New returns an empty pool of at most limit open files; 0 derives the limit from that of the process. failed is called if an fsync for eviction fails, which is permanent.
 func New(fs vfs.FS, limit int, failed func(error)) *Pool {
-	return &Pool{fs: fs, limit: cmp.Or(limit, max(fewestOpen, min(mostOpen, vfs.Descriptors()/4))), failed: failed}
+	return &Pool{fs: fs, limit: cmp.Or(limit, max(minDefaultLimit, min(maxDefaultLimit, vfs.Descriptors()/4))), failed: failed}
 }
 
 // File is a vfs.File that the pool may close while idle and reopen with OpenWrite.
 type File struct {
-	of      *Pool
+	pool    *Pool
 	name    string
 	opening sync.Mutex // held over the opening of the file, and guards nothing else
 
@@ -58,7 +58,7 @@ var _ vfs.File = (*File)(nil)
 
 // Add transfers ownership of f to the pool. changed marks it as having unsynced writes.
 func (o *Pool) Add(name string, f vfs.File, changed bool) *File {
-	s := &File{of: o, name: name}
+	s := &File{pool: o, name: name}
 	if changed {
 		s.written = 1
 	}
@@ -71,7 +71,7 @@ func (o *Pool) Add(name string, f vfs.File, changed bool) *File {
 
 // Open makes room in the pool and opens a file with call. If descriptors are exhausted, it evicts one more file and retries. The caller passes the result to Add.
 func (o *Pool) Open(call func(name string) (vfs.File, error), name string) (vfs.File, error) {
-	if err := o.makeWay(o.limit - 1); err != nil {
+	if err := o.evictDownTo(o.limit - 1); err != nil {
 		return nil, err
 	}
 	f, err := call(name)
@@ -81,24 +81,24 @@ func (o *Pool) Open(call func(name string) (vfs.File, error), name string) (vfs.
 	o.mu.Lock()
 	fewer := o.used.Len() - 1
 	o.mu.Unlock()
-	if err := o.makeWay(max(fewer, 0)); err != nil {
+	if err := o.evictDownTo(max(fewer, 0)); err != nil {
 		return nil, err
 	}
 	return call(name)
 }
 
-// makeWay closes idle files until no more than most are open or none is idle.
-func (o *Pool) makeWay(most int) error {
+// evictDownTo closes idle files until no more than most are open or none is idle.
+func (o *Pool) evictDownTo(most int) error {
 	for {
 		o.mu.Lock()
-		s := o.victim(most)
+		s := o.pickVictim(most)
 		if s == nil {
 			o.mu.Unlock()
 			return nil
 		}
 		f := s.f
 		if s.written == s.synced {
-			s.park()
+			s.detach()
 			o.mu.Unlock()
 			if err := f.Close(); err != nil {
 				return fmt.Errorf("close %s: %w", s.name, err)
@@ -107,7 +107,7 @@ func (o *Pool) makeWay(most int) error {
 		}
 		s.users++ // so that it stays open meanwhile
 		o.mu.Unlock()
-		err := o.syncFor(s)
+		err := o.syncBeforeEvict(s)
 		s.release(0)
 		if err != nil {
 			o.failed(err)
@@ -116,8 +116,8 @@ func (o *Pool) makeWay(most int) error {
 	}
 }
 
-// syncFor fsyncs s. If many files are open it syncs them all, which makes later evictions free.
-func (o *Pool) syncFor(s *File) error {
+// syncBeforeEvict fsyncs s. If many files are open it syncs them all, which makes later evictions free.
+func (o *Pool) syncBeforeEvict(s *File) error {
 	all := map[*File]uint64{s: 0}
 	o.mu.Lock()
 	for e := o.used.Front(); e != nil && o.used.Len() > SyncEach; e = e.Next() {
@@ -129,7 +129,7 @@ func (o *Pool) syncFor(s *File) error {
 		err := o.fs.SyncFS(".")
 		if err == nil {
 			for f, changes := range all {
-				f.Durable(changes)
+				f.MarkDurable(changes)
 			}
 			return nil
 		}
@@ -145,8 +145,8 @@ func (o *Pool) syncFor(s *File) error {
 	return nil
 }
 
-// victim returns a least recently used idle file, preferring a synced one, or nil if no more than most are open. Called with mu held.
-func (o *Pool) victim(most int) (first *File) {
+// pickVictim returns a least recently used idle file, preferring a synced one, or nil if no more than most are open. Called with mu held.
+func (o *Pool) pickVictim(most int) (first *File) {
 	if o.used.Len() <= most {
 		return nil
 	}
@@ -167,54 +167,54 @@ func (o *Pool) victim(most int) (first *File) {
 	return first
 }
 
-// park removes the file from the list of open files. Called with mu held.
-func (s *File) park() {
-	s.of.used.Remove(s.at)
+// detach removes the file from the list of open files. Called with mu held.
+func (s *File) detach() {
+	s.pool.used.Remove(s.at)
 	s.f, s.at = nil, nil
 }
 
-// use returns the open file, which stays open until release.
-func (s *File) use() (vfs.File, error) {
-	if f := s.take(); f != nil {
+// acquire returns the open file, which stays open until release.
+func (s *File) acquire() (vfs.File, error) {
+	if f := s.acquireIfOpen(); f != nil {
 		return f, nil
 	}
 	s.opening.Lock()
 	defer s.opening.Unlock()
-	if f := s.take(); f != nil {
+	if f := s.acquireIfOpen(); f != nil {
 		return f, nil
 	}
-	f, err := s.of.Open(s.of.fs.OpenWrite, s.name)
+	f, err := s.pool.Open(s.pool.fs.OpenWrite, s.name)
 	if err != nil {
 		return nil, err
 	}
-	s.of.mu.Lock()
-	defer s.of.mu.Unlock()
+	s.pool.mu.Lock()
+	defer s.pool.mu.Unlock()
 	s.f, s.users = f, s.users+1
-	s.at = s.of.used.PushFront(s)
+	s.at = s.pool.used.PushFront(s)
 	return f, nil
 }
 
-// take is acquire without reopening. It returns nil for an evicted file.
-func (s *File) take() vfs.File {
-	s.of.mu.Lock()
-	defer s.of.mu.Unlock()
+// acquireIfOpen is acquire without reopening. It returns nil for an evicted file.
+func (s *File) acquireIfOpen() vfs.File {
+	s.pool.mu.Lock()
+	defer s.pool.mu.Unlock()
 	if s.f != nil {
 		s.users++
-		s.of.used.MoveToFront(s.at)
+		s.pool.used.MoveToFront(s.at)
 	}
 	return s.f
 }
 
 func (s *File) release(changes uint64) {
-	s.of.mu.Lock()
-	defer s.of.mu.Unlock()
+	s.pool.mu.Lock()
+	defer s.pool.mu.Unlock()
 	s.users--
 	s.written += changes // after the change: a sync that ran beside it may have missed it
 }
 
-// with calls fn with the open file.
-func (s *File) with(changes uint64, fn func(vfs.File) error) error {
-	f, err := s.use()
+// withFile calls fn with the open file.
+func (s *File) withFile(changes uint64, fn func(vfs.File) error) error {
+	f, err := s.acquire()
 	if err != nil {
 		return err
 	}
@@ -224,7 +224,7 @@ func (s *File) with(changes uint64, fn func(vfs.File) error) error {
 
 // ReadAt implements vfs.File.
 func (s *File) ReadAt(b []byte, off int64) (n int, err error) {
-	err = s.with(0, func(f vfs.File) (err error) {
+	err = s.withFile(0, func(f vfs.File) (err error) {
 		n, err = f.ReadAt(b, off)
 		return err
 	})
@@ -233,7 +233,7 @@ func (s *File) ReadAt(b []byte, off int64) (n int, err error) {
 
 // WriteAt implements vfs.File.
 func (s *File) WriteAt(b []byte, off int64) (n int, err error) {
-	err = s.with(1, func(f vfs.File) (err error) {
+	err = s.withFile(1, func(f vfs.File) (err error) {
 		n, err = f.WriteAt(b, off)
 		return err
 	})
@@ -242,17 +242,17 @@ func (s *File) WriteAt(b []byte, off int64) (n int, err error) {
 
 // Truncate implements vfs.File.
 func (s *File) Truncate(size int64) error {
-	return s.with(1, func(f vfs.File) error { return f.Truncate(size) })
+	return s.withFile(1, func(f vfs.File) error { return f.Truncate(size) })
 }
 
 // Allocate implements vfs.File.
 func (s *File) Allocate(off, n int64) error {
-	return s.with(0, func(f vfs.File) error { return f.Allocate(off, n) })
+	return s.withFile(0, func(f vfs.File) error { return f.Allocate(off, n) })
 }
 
 // Size implements vfs.File.
 func (s *File) Size() (size int64, err error) {
-	err = s.with(0, func(f vfs.File) (err error) {
+	err = s.withFile(0, func(f vfs.File) (err error) {
 		size, err = f.Size()
 		return err
 	})
@@ -261,15 +261,15 @@ func (s *File) Size() (size int64, err error) {
 
 // Sync implements vfs.File. An evicted file is already durable. An error after a concurrent Close is ignored, because the owner has synced or removed the file.
 func (s *File) Sync() error {
-	f := s.take()
+	f := s.acquireIfOpen()
 	if f == nil {
 		return nil
 	}
 	defer s.release(0)
 	upTo := s.Changes()
 	err := f.Sync()
-	s.of.mu.Lock()
-	defer s.of.mu.Unlock()
+	s.pool.mu.Lock()
+	defer s.pool.mu.Unlock()
 	if err != nil && !s.closed {
 		return err
 	}
@@ -282,24 +282,24 @@ func (s *File) Changes() uint64 {
 	if s == nil {
 		return 0
 	}
-	s.of.mu.Lock()
-	defer s.of.mu.Unlock()
+	s.pool.mu.Lock()
+	defer s.pool.mu.Unlock()
 	return s.written
 }
 
-// Durable records a successful sync that covers the given Changes count. s may be nil.
-func (s *File) Durable(changes uint64) {
+// MarkDurable records a successful sync that covers the given Changes count. s may be nil.
+func (s *File) MarkDurable(changes uint64) {
 	if s == nil {
 		return
 	}
-	s.of.mu.Lock()
-	defer s.of.mu.Unlock()
+	s.pool.mu.Lock()
+	defer s.pool.mu.Unlock()
 	s.synced = max(s.synced, changes)
 }
 
 // StartWriteback implements vfs.File.
 func (s *File) StartWriteback(off, n int64) {
-	if f := s.take(); f != nil {
+	if f := s.acquireIfOpen(); f != nil {
 		f.StartWriteback(off, n)
 		s.release(0)
 	}
@@ -307,7 +307,7 @@ func (s *File) StartWriteback(off, n int64) {
 
 // DropCached implements vfs.File.
 func (s *File) DropCached(off, n int64) {
-	if f := s.take(); f != nil {
+	if f := s.acquireIfOpen(); f != nil {
 		f.DropCached(off, n)
 		s.release(0)
 	}
@@ -315,13 +315,13 @@ func (s *File) DropCached(off, n int64) {
 
 // Close implements vfs.File. The file must not be used afterwards.
 func (s *File) Close() error {
-	s.of.mu.Lock()
+	s.pool.mu.Lock()
 	f := s.f
 	s.closed = true
 	if f != nil {
-		s.park()
+		s.detach()
 	}
-	s.of.mu.Unlock()
+	s.pool.mu.Unlock()
 	if f == nil {
 		return nil
 	}

@@ -62,40 +62,40 @@ func Parse(raw string) (Target, error) {
 	}
 	q, err := url.ParseQuery(u.RawQuery)
 	if strings.Contains(u.RawQuery, ";") {
-		return t, fmt.Errorf("bucket url %q: %w: write & between options, not ; or &amp;", shown(u), objectstore.ErrInvalid)
+		return t, fmt.Errorf("bucket url %q: %w: write & between options, not ; or &amp;", redactURL(u), objectstore.ErrInvalid)
 	}
 	if err != nil {
-		return t, fmt.Errorf("bucket url %q: %w: its options can't be read", shown(u), objectstore.ErrInvalid)
+		return t, fmt.Errorf("bucket url %q: %w: its options can't be read", redactURL(u), objectstore.ErrInvalid)
 	}
 	o := &options{values: q}
 	switch u.Scheme {
 	case "dir":
-		t.dir(u, o)
+		t.parseDir(u, o)
 	case "s3":
-		t.s3(u, o)
+		t.parseS3(u, o)
 	case "minio":
-		t.minio(u, o)
+		t.parseMinio(u, o)
 	case "http", "https":
-		return t, fmt.Errorf("bucket url %q: %w: this is the address of a server: %s", shown(u), objectstore.ErrInvalid, asEndpoint(u.Scheme, u))
+		return t, fmt.Errorf("bucket url %q: %w: this is the address of a server: %s", redactURL(u), objectstore.ErrInvalid, endpointHint(u.Scheme, u))
 	default:
-		return t, fmt.Errorf("bucket url %q: %w: scheme %q: want dir:/path, s3://bucket/prefix or minio://host:9000/bucket/prefix", shown(u), objectstore.ErrInvalid, u.Scheme)
+		return t, fmt.Errorf("bucket url %q: %w: scheme %q: want dir:/path, s3://bucket/prefix or minio://host:9000/bucket/prefix", redactURL(u), objectstore.ErrInvalid, u.Scheme)
 	}
 	if u.Fragment != "" {
-		o.fault("a # has no meaning here")
+		o.addErrorf("a # has no meaning here")
 	}
 	if t.Prefix != "" {
 		if err := objectstore.CheckKey("prefix", t.Prefix); err != nil {
 			o.faults = append(o.faults, err)
 		}
 	}
-	if err := o.rest(); err != nil {
-		return t, fmt.Errorf("bucket url %q: %w: %w", shown(u), objectstore.ErrInvalid, err)
+	if err := o.finish(); err != nil {
+		return t, fmt.Errorf("bucket url %q: %w: %w", redactURL(u), objectstore.ErrInvalid, err)
 	}
 	return t, nil
 }
 
-// shown formats u for error messages without its query, which may contain a secret.
-func shown(u *url.URL) string {
+// redactURL formats u for error messages without its query, which may contain a secret.
+func redactURL(u *url.URL) string {
 	out := url.URL{Scheme: u.Scheme, Opaque: u.Opaque, Host: u.Host, Path: u.Path}
 	if u.RawQuery != "" {
 		return out.String() + "?…"
@@ -111,7 +111,7 @@ func ReadOnly(raw string) (string, error) {
 	}
 	u, err := url.Parse(raw)
 	if err != nil {
-		return raw, unwrapped(err)
+		return raw, unwrapURLError(err)
 	}
 	q := u.Query()
 	q.Set("read_only", "true")
@@ -119,8 +119,8 @@ func ReadOnly(raw string) (string, error) {
 	return u.String(), nil
 }
 
-// Whole makes the path of a dir: URL absolute. Other and invalid URLs are returned unchanged.
-func Whole(raw string) string {
+// Absolute makes the path of a dir: URL absolute. Other and invalid URLs are returned unchanged.
+func Absolute(raw string) string {
 	t, err := Parse(raw)
 	if err != nil || t.Dir == nil || filepath.IsAbs(t.Dir.Path) {
 		return raw
@@ -134,7 +134,7 @@ func Whole(raw string) string {
 	return u.String()
 }
 
-func unwrapped(err error) error {
+func unwrapURLError(err error) error {
 	var ue *url.Error
 	if errors.As(err, &ue) {
 		return ue.Err
@@ -142,41 +142,41 @@ func unwrapped(err error) error {
 	return err
 }
 
-func (t *Target) dir(u *url.URL, o *options) {
+func (t *Target) parseDir(u *url.URL, o *options) {
 	p := u.Opaque // dir:relative
 	if p == "" {
 		p = u.Path
 	}
 	if u.Host != "" {
-		o.fault("dir://%s: write dir:/path for a directory, without a host", u.Host)
+		o.addErrorf("dir://%s: write dir:/path for a directory, without a host", u.Host)
 	}
 	if p == "" {
-		o.fault("dir: needs a path")
+		o.addErrorf("dir: needs a path")
 	}
-	t.Dir = &Dir{Path: filepath.FromSlash(p), Config: dirstore.Config{ReadOnly: o.flag("read_only")}}
+	t.Dir = &Dir{Path: filepath.FromSlash(p), Config: dirstore.Config{ReadOnly: o.getBool("read_only")}}
 }
 
-func (t *Target) s3(u *url.URL, o *options) {
+func (t *Target) parseS3(u *url.URL, o *options) {
 	t.Prefix = strings.Trim(u.Path, "/")
 	t.S3 = &s3store.Config{
-		Bucket: u.Host, Region: o.text("region"), Endpoint: o.text("endpoint"), PathStyle: o.flag("path_style"),
-		Checksums: s3store.Checksums(o.text("checksums")), SSE: o.text("sse"), KMSKey: o.text("kms_key"), StorageClass: o.text("storage_class"),
+		Bucket: u.Host, Region: o.getString("region"), Endpoint: o.getString("endpoint"), PathStyle: o.getBool("path_style"),
+		Checksums: s3store.Checksums(o.getString("checksums")), SSE: o.getString("sse"), KMSKey: o.getString("kms_key"), StorageClass: o.getString("storage_class"),
 	}
 	if err := t.S3.Validate(); err != nil {
 		o.faults = append(o.faults, err)
 	}
 	if u.Port() != "" || net.ParseIP(u.Hostname()) != nil || strings.HasSuffix(u.Host, ".amazonaws.com") {
-		o.fault("%s is a server, not a bucket: %s", u.Host, asEndpoint("https", u))
+		o.addErrorf("%s is a server, not a bucket: %s", u.Host, endpointHint("https", u))
 	}
 	if e, err := url.Parse(t.S3.Endpoint); err == nil && u.Host != "" &&
 		(strings.Trim(e.Path, "/") == u.Host || strings.HasPrefix(e.Host, u.Host+".") && strings.HasSuffix(e.Host, ".amazonaws.com")) {
-		o.fault("endpoint: remove the bucket name %s from it", u.Host)
+		o.addErrorf("endpoint: remove the bucket name %s from it", u.Host)
 	}
-	o.bucket(u.Host)
+	o.checkBucketName(u.Host)
 }
 
-// asEndpoint suggests the correct form of a URL that has a server in place of the bucket. AWS needs only a region.
-func asEndpoint(scheme string, u *url.URL) string {
+// endpointHint suggests the correct form of a URL that has a server in place of the bucket. AWS needs only a region.
+func endpointHint(scheme string, u *url.URL) string {
 	bucket, _, _ := strings.Cut(strings.Trim(u.Path, "/"), "/")
 	bucket = cmp.Or(bucket, "BUCKET")
 	if strings.HasSuffix(u.Host, ".amazonaws.com") {
@@ -185,16 +185,16 @@ func asEndpoint(scheme string, u *url.URL) string {
 	return fmt.Sprintf("want s3://%s?endpoint=%s://%s", bucket, scheme, u.Host)
 }
 
-func (t *Target) minio(u *url.URL, o *options) {
+func (t *Target) parseMinio(u *url.URL, o *options) {
 	bucket, prefix, _ := strings.Cut(strings.TrimPrefix(u.Path, "/"), "/")
 	t.Prefix = strings.Trim(prefix, "/")
 	t.Minio = &miniostore.Config{
-		Endpoint: u.Host, Bucket: bucket, Plain: o.text("tls") != "" && !o.flag("tls"), Region: o.text("region"), StorageClass: o.text("storage_class"),
+		Endpoint: u.Host, Bucket: bucket, Plain: o.getString("tls") != "" && !o.getBool("tls"), Region: o.getString("region"), StorageClass: o.getString("storage_class"),
 	}
 	if u.Host == "" || bucket == "" {
-		o.fault("want minio://host:9000/bucket")
+		o.addErrorf("want minio://host:9000/bucket")
 	}
-	o.bucket(bucket)
+	o.checkBucketName(bucket)
 }
 
 // options parses query options, collecting errors and the names that were read.
@@ -204,18 +204,18 @@ type options struct {
 	faults []error
 }
 
-func (o *options) fault(format string, args ...any) {
+func (o *options) addErrorf(format string, args ...any) {
 	o.faults = append(o.faults, fmt.Errorf(format, args...))
 }
 
-// bucket rejects too short a name, which would otherwise look like a network failure.
-func (o *options) bucket(name string) {
+// checkBucketName rejects too short a name, which would otherwise look like a network failure.
+func (o *options) checkBucketName(name string) {
 	if name != "" && len(name) < 3 {
-		o.fault("bucket %q: the name must have at least 3 characters", name)
+		o.addErrorf("bucket %q: the name must have at least 3 characters", name)
 	}
 }
 
-func (o *options) text(name string) string {
+func (o *options) getString(name string) string {
 	if !slices.Contains(o.known, name) {
 		o.known = append(o.known, name)
 	}
@@ -224,31 +224,31 @@ func (o *options) text(name string) string {
 	case len(v) == 0:
 		return ""
 	case len(v) > 1:
-		o.fault("option %s is given %d times", name, len(v))
+		o.addErrorf("option %s is given %d times", name, len(v))
 	case v[0] == "":
-		o.fault("option %s has no value", name)
+		o.addErrorf("option %s has no value", name)
 	}
 	return v[0]
 }
 
-func (o *options) flag(name string) bool {
-	v := o.text(name)
+func (o *options) getBool(name string) bool {
+	v := o.getString(name)
 	if v == "" {
 		return false
 	}
 	b, err := strconv.ParseBool(v)
 	if err != nil {
-		o.fault("option %s=%s: want true or false", name, v)
+		o.addErrorf("option %s=%s: want true or false", name, v)
 	}
 	return b
 }
 
-// rest returns all collected errors, plus one for each unknown option.
-func (o *options) rest() error {
+// finish returns all collected errors, plus one for each unknown option.
+func (o *options) finish() error {
 	slices.Sort(o.known)
 	for _, name := range slices.Sorted(maps.Keys(o.values)) {
 		if !slices.Contains(o.known, name) {
-			o.fault("unknown option %q (known are %s)", name, strings.Join(o.known, ", "))
+			o.addErrorf("unknown option %q (known are %s)", name, strings.Join(o.known, ", "))
 		}
 	}
 	return errors.Join(o.faults...)
@@ -258,9 +258,9 @@ func (o *options) rest() error {
 type Bucket struct {
 	objectstore.Bucket
 	// Retry is the layer below the prefix, for its Stats.
-	Retry *retry.Bucket
-	also  []io.Closer
-	moved func() bool // set for directories
+	Retry   *retry.Bucket
+	closers []io.Closer
+	moved   func() bool // set for directories
 }
 
 // Rules implements objectstore.Prober.
@@ -282,7 +282,7 @@ func (b *Bucket) Moved() bool { return b.moved != nil && b.moved() }
 // Close releases connections, locks and temporary files.
 func (b *Bucket) Close() error {
 	err := b.Retry.Close()
-	for _, c := range b.also {
+	for _, c := range b.closers {
 		err = errors.Join(err, c.Close())
 	}
 	return err
@@ -297,7 +297,7 @@ func OpenExisting(ctx context.Context, raw string) (*Bucket, error) {
 	if t.Dir != nil {
 		t.Dir.Existing = !t.Dir.ReadOnly
 	}
-	return t.opened(ctx)
+	return t.openWithPrefix(ctx)
 }
 
 // Open opens a bucket with retries, deadlines and a concurrency limit. For s3 and minio it sends no request. Errors are Parse's or objectstore's.
@@ -306,21 +306,21 @@ func Open(ctx context.Context, raw string) (*Bucket, error) {
 	if err != nil {
 		return nil, err
 	}
-	return t.opened(ctx)
+	return t.openWithPrefix(ctx)
 }
 
-func (t Target) opened(ctx context.Context) (*Bucket, error) {
-	b, err := t.open(ctx)
+func (t Target) openWithPrefix(ctx context.Context) (*Bucket, error) {
+	b, err := t.openDriver(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("open bucket %q: %w", t.url, err)
 	}
-	if b.Bucket, err = objectstore.Under(b.Retry, t.Prefix); err != nil {
+	if b.Bucket, err = objectstore.WithPrefix(b.Retry, t.Prefix); err != nil {
 		return nil, errors.Join(err, b.Close())
 	}
 	return b, nil
 }
 
-func (t Target) open(ctx context.Context) (*Bucket, error) {
+func (t Target) openDriver(ctx context.Context) (*Bucket, error) {
 	var driver objectstore.Bucket
 	var err error
 	switch {
@@ -340,12 +340,12 @@ func (t Target) open(ctx context.Context) (*Bucket, error) {
 // open opens the directory, durably creating it first if allowed.
 func (d *Dir) open(ctx context.Context) (*Bucket, error) {
 	if !d.ReadOnly && !d.Existing {
-		if err := makeDurable(d.Path); err != nil {
+		if err := mkdirAllSynced(d.Path); err != nil {
 			return nil, fmt.Errorf("create the directory: %w", err)
 		}
 	}
 	cfg := d.Config
-	cfg.Moved = movedFrom(d.Path)
+	cfg.Moved = newMoveDetector(d.Path)
 	f, err := vfs.NewOS(d.Path)
 	if d.Existing && errors.Is(err, os.ErrNotExist) {
 		return nil, objectstore.Fail("open", "", objectstore.ErrNoBucket, err)
@@ -357,11 +357,11 @@ func (d *Dir) open(ctx context.Context) (*Bucket, error) {
 	if err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
-	return &Bucket{Retry: retry.Wrap(s, retry.Config{}), also: []io.Closer{f}, moved: cfg.Moved}, nil
+	return &Bucket{Retry: retry.Wrap(s, retry.Config{}), closers: []io.Closer{f}, moved: cfg.Moved}, nil
 }
 
-// movedFrom returns a function that reports whether path no longer refers to the same directory. An open handle would otherwise follow the directory when it moves.
-func movedFrom(path string) func() bool {
+// newMoveDetector returns a function that reports whether path no longer refers to the same directory. An open handle would otherwise follow the directory when it moves.
+func newMoveDetector(path string) func() bool {
 	path, aerr := filepath.Abs(path)
 	first, err := os.Stat(path)
 	if err = errors.Join(aerr, err); err != nil {
@@ -373,8 +373,8 @@ func movedFrom(path string) func() bool {
 	}
 }
 
-// makeDurable creates a directory and its parents, and fsyncs each new entry.
-func makeDurable(path string) error {
+// mkdirAllSynced creates a directory and its parents, and fsyncs each new entry.
+func mkdirAllSynced(path string) error {
 	path, err := filepath.Abs(path)
 	if err != nil {
 		return err
@@ -387,7 +387,7 @@ func makeDurable(path string) error {
 	} else if !errors.Is(err, os.ErrNotExist) {
 		return err
 	}
-	if err := makeDurable(filepath.Dir(path)); err != nil {
+	if err := mkdirAllSynced(filepath.Dir(path)); err != nil {
 		return err
 	}
 	if err := os.Mkdir(path, 0o750); err != nil && !errors.Is(err, os.ErrExist) {

@@ -60,7 +60,7 @@ func TestReadOnly(t *testing.T) {
 	}
 }
 
-func TestWhole(t *testing.T) {
+func TestAbsoluteResolvesRelativePaths(t *testing.T) {
 	t.Chdir(t.TempDir())
 	wd, err := os.Getwd()
 	if err != nil {
@@ -70,13 +70,13 @@ func TestWhole(t *testing.T) {
 		"dir:a": "dir:" + wd + "/a", "dir:./a/../b/?read_only=true": "dir:" + wd + "/b?read_only=true", "dir:/a?read_only=true": "dir:/a?read_only=true", "dir:a b%": "dir:" + wd + "/a%20b%25",
 		"s3://bkt/p?region=x": "s3://bkt/p?region=x", "dir:": "dir:", "dir:a?what=1": "dir:a?what=1", "a": "a",
 	} {
-		if got := bucketurl.Whole(in); got != want {
+		if got := bucketurl.Absolute(in); got != want {
 			t.Errorf("%s: %s, want %s", in, got, want)
 		}
 	}
 }
 
-func TestRefused(t *testing.T) {
+func TestParseRejectsInvalidURLs(t *testing.T) {
 	for raw, want := range map[string][]string{
 		"":                      {"scheme", "dir:/path"},
 		"/var/lib/bucket":       {"scheme", "dir:/path"},
@@ -208,7 +208,7 @@ func roundTrip(t *testing.T, raw string) {
 }
 
 // A replacement directory is not mistaken for the bucket. Writes resume when the original is back.
-func TestMovedFolder(t *testing.T) {
+func TestMovedDirectoryIsNotWritten(t *testing.T) {
 	at := filepath.Join(t.TempDir(), "bucket")
 	b, err := bucketurl.Open(t.Context(), "dir:"+at)
 	if err != nil {

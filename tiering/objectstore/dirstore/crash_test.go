@@ -200,7 +200,7 @@ func crashes(ctx context.Context, opts memfs.Options, seed uint64) (states int, 
 	return states, loss
 }
 
-func TestCrash(t *testing.T) {
+func TestAcknowledgedChangesSurviveCrash(t *testing.T) {
 	seeds := 3
 	if testing.Short() {
 		seeds = 1
@@ -217,7 +217,7 @@ func TestCrash(t *testing.T) {
 	}
 }
 
-func TestCrashSees(t *testing.T) {
+func TestCrashTestDetectsIgnoredSync(t *testing.T) {
 	for _, opts := range []memfs.Options{{LieSync: true}, {LieDirSync: true}} {
 		if _, loss := crashes(t.Context(), opts, 1); loss == nil {
 			t.Errorf("nothing is lost on a disk that lies: %+v", opts)
@@ -250,7 +250,7 @@ func killed(t *testing.T, f *memfs.FS, nth int, do func(s *dirstore.Store)) {
 }
 
 // The process is killed between a change and its fsync. The next process's responses must survive a power loss.
-func TestVouches(t *testing.T) {
+func TestResponsesAfterKillAreDurable(t *testing.T) {
 	c := objectstore.ContentOf(objecttest.Bytes(sizeA))
 	ctx := t.Context()
 	for name, answer := range map[string]func(s *dirstore.Store) bool{
@@ -298,7 +298,7 @@ func TestVouches(t *testing.T) {
 }
 
 // Each mutating operation fails in turn. Errors are typed, and acknowledged changes persist.
-func TestFaults(t *testing.T) {
+func TestIOFaultsLeaveNoTornObjects(t *testing.T) {
 	ctx := t.Context()
 	for _, effect := range []faultfs.Effect{faultfs.Nothing, faultfs.Half, faultfs.Whole, faultfs.Drop} {
 		n := 0
@@ -341,7 +341,7 @@ func (h *history) closed() *history {
 }
 
 // Head fails too, but reads continue.
-func TestUncertain(t *testing.T) {
+func TestFailedDirSyncStopsWrites(t *testing.T) {
 	ctx := t.Context()
 	ff := faultfs.New(memfs.New(memfs.Options{}))
 	s := open(t, ff)
@@ -463,7 +463,7 @@ func TestReadOnly(t *testing.T) {
 }
 
 // Writes report the cause, and succeed once it is fixed.
-func TestNotWritableNow(t *testing.T) {
+func TestUnwritableBucketIsReadable(t *testing.T) {
 	for why, kind := range map[error]error{syscall.EROFS: objectstore.ErrDenied, syscall.EACCES: objectstore.ErrDenied, syscall.ENOSPC: objectstore.ErrUnavailable} {
 		f := memfs.New(memfs.Options{})
 		first := open(t, f)
@@ -520,7 +520,7 @@ func TestNotWritableNow(t *testing.T) {
 	}
 }
 
-func TestFolderOfOthers(t *testing.T) {
+func TestFileDirectoryConflictIsRejected(t *testing.T) {
 	s := open(t, osFS(t, t.TempDir()))
 	put := func(key string) error {
 		_, err := s.Put(t.Context(), key, objectstore.ContentOf([]byte(key)), objectstore.PutOptions{})

@@ -33,22 +33,22 @@ import (
 )
 
 const (
-	private   = ".malachi"
-	marker    = private + "/bucket"
-	tmpDir    = private + "/tmp"
-	uploadDir = private + "/uploads"
-	lockDir   = private + "/locks"
-	openLock  = lockDir + "/open"
-	stripes   = 64
-	copyChunk = 1 << 20
-	lockPause = 2 * time.Millisecond
+	privateDir = ".malachi"
+	marker     = privateDir + "/bucket"
+	tmpDir     = privateDir + "/tmp"
+	uploadDir  = privateDir + "/uploads"
+	lockDir    = privateDir + "/locks"
+	openLock   = lockDir + "/open"
+	stripes    = 64
+	copyChunk  = 1 << 20
+	lockPause  = 2 * time.Millisecond
 )
 
 var (
-	errNotWhole  = errors.New("an earlier fsync of the directory failed, so its content is uncertain; check the disk, then restart")
-	errNoMarker  = errors.New("the directory does not have " + marker + ": is its volume mounted?")
-	errMoved     = fmt.Errorf("the directory was moved or mounted over: %w", errNoMarker)
-	errDirectory = fmt.Errorf("%w: the key is a directory of other keys, or has an object as its parent", objectstore.ErrInvalid)
+	errSyncFailed = errors.New("an earlier fsync of the directory failed, so its content is uncertain; check the disk, then restart")
+	errNoMarker   = errors.New("the directory does not have " + marker + ": is its volume mounted?")
+	errMoved      = fmt.Errorf("the directory was moved or mounted over: %w", errNoMarker)
+	errDirectory  = fmt.Errorf("%w: the key is a directory of other keys, or has an object as its parent", objectstore.ErrInvalid)
 )
 
 // Config configures a Store.
@@ -67,53 +67,53 @@ type Store struct {
 	cfg Config
 	tmp string // tmp/ID of this store
 
-	hold    io.Closer
-	ready   atomic.Bool   // prepare has succeeded
-	making  chan struct{} // held during prepare and Close
-	seq     atomic.Uint64
-	failed  atomic.Bool // a directory fsync failed
-	stripes [stripes]chan struct{}
+	tmpLock     io.Closer
+	ready       atomic.Bool   // prepare has succeeded
+	prepareLock chan struct{} // held during prepare and Close
+	seq         atomic.Uint64
+	failed      atomic.Bool // a directory fsync failed
+	stripes     [stripes]chan struct{}
 
-	mu   sync.Mutex
-	made map[string]bool // directories whose entries this store has made durable
+	mu         sync.Mutex
+	syncedDirs map[string]bool // directories whose entries this store has made durable
 }
 
 var _ objectstore.Bucket = (*Store)(nil)
 
 // Open opens the root of f as a bucket, initializing it if needed and removing stale temporary files. An existing bucket on a full or read-only file system opens for reading, and each write retries the setup. The caller keeps ownership of f and must close the store.
 func Open(ctx context.Context, f vfs.FS, cfg Config) (*Store, error) {
-	s := &Store{fs: f, cfg: cfg, made: map[string]bool{".": true}, making: make(chan struct{}, 1)}
+	s := &Store{fs: f, cfg: cfg, syncedDirs: map[string]bool{".": true}, prepareLock: make(chan struct{}, 1)}
 	for i := range s.stripes {
 		s.stripes[i] = make(chan struct{}, 1)
 	}
 	if cfg.ReadOnly {
 		_, err := f.Stat(".")
-		return s, s.fail("open", "", err)
+		return s, s.mapError("open", "", err)
 	}
 	if cfg.Existing {
 		if _, err := f.Stat(marker); vfs.IsNotExist(err) {
 			return nil, objectstore.Fail("open", "", objectstore.ErrNoBucket, errNoMarker)
 		}
 	}
-	if err := s.prepared(ctx); err != nil {
+	if err := s.ensurePrepared(ctx); err != nil {
 		if _, gone := f.Stat(marker); gone != nil || s.failed.Load() || ctx.Err() != nil {
-			return nil, s.fail("open", "", err)
+			return nil, s.mapError("open", "", err)
 		}
 	}
 	return s, nil
 }
 
-// prepared performs the setup that writes need, unless it is done.
-func (s *Store) prepared(ctx context.Context) error {
+// ensurePrepared performs the setup that writes need, unless it is done.
+func (s *Store) ensurePrepared(ctx context.Context) error {
 	if s.ready.Load() {
 		return nil
 	}
 	select {
-	case s.making <- struct{}{}:
+	case s.prepareLock <- struct{}{}:
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
-	defer func() { <-s.making }()
+	defer func() { <-s.prepareLock }()
 	if s.ready.Load() {
 		return nil
 	}
@@ -137,17 +137,17 @@ func (s *Store) prepare(ctx context.Context) error {
 		err = s.claimTmp()
 	}
 	if err == nil {
-		err = s.mark()
+		err = s.createMarker()
 	}
-	if err = errors.Join(err, unlock()); err != nil && s.hold != nil {
-		err = errors.Join(err, s.hold.Close())
-		s.hold = nil
+	if err = errors.Join(err, unlock()); err != nil && s.tmpLock != nil {
+		err = errors.Join(err, s.tmpLock.Close())
+		s.tmpLock = nil
 	}
 	return err
 }
 
-// mark durably creates the marker file.
-func (s *Store) mark() error {
+// createMarker durably creates the marker file.
+func (s *Store) createMarker() error {
 	m, err := s.fs.Create(marker)
 	if err == nil {
 		err = errors.Join(m.Sync(), m.Close())
@@ -157,7 +157,7 @@ func (s *Store) mark() error {
 	if err != nil {
 		return err
 	}
-	return s.syncDir(private)
+	return s.syncDir(privateDir)
 }
 
 // claimTmp creates and locks this store's temporary directory.
@@ -170,7 +170,7 @@ func (s *Store) claimTmp() error {
 	}
 	hold, err := s.fs.Lock(path.Join(s.tmp, "lock"))
 	if err == nil {
-		s.hold = hold
+		s.tmpLock = hold
 	}
 	return err
 }
@@ -225,16 +225,16 @@ func (s *Store) tmpName() string { return path.Join(s.tmp, fmt.Sprint(s.seq.Add(
 
 // Close removes the temporary files and releases the lock on them. Calls that still run fail. It does not close the file system.
 func (s *Store) Close() error {
-	s.making <- struct{}{}
-	defer func() { <-s.making }()
-	if s.hold == nil {
+	s.prepareLock <- struct{}{}
+	defer func() { <-s.prepareLock }()
+	if s.tmpLock == nil {
 		return nil
 	}
-	return errors.Join(s.removeAll(s.tmp), s.hold.Close())
+	return errors.Join(s.removeAll(s.tmp), s.tmpLock.Close())
 }
 
-// fail converts a file system error to an *objectstore.Error. It never returns ErrNotFound; see notFoundError.
-func (s *Store) fail(op, key string, err error) error {
+// mapError converts a file system error to an *objectstore.Error. It never returns ErrNotFound; see notFoundError.
+func (s *Store) mapError(op, key string, err error) error {
 	if err == nil {
 		return nil
 	}
@@ -250,14 +250,14 @@ func (s *Store) fail(op, key string, err error) error {
 		kind = objectstore.ErrInvalid
 	case errors.Is(err, fs.ErrPermission), errors.Is(err, syscall.EROFS):
 		kind = objectstore.ErrDenied
-	case vfs.IsNotExist(err) && s.bucketGone() != nil:
+	case vfs.IsNotExist(err) && s.checkBucketExists() != nil:
 		kind = objectstore.ErrNoBucket
 	}
 	return objectstore.Fail(op, key, kind, err)
 }
 
-// bucketGone returns nil if the directory is in place and is a bucket.
-func (s *Store) bucketGone() error {
+// checkBucketExists returns nil if the directory is in place and is a bucket.
+func (s *Store) checkBucketExists() error {
 	if s.cfg.Moved != nil && s.cfg.Moved() {
 		return errMoved
 	}
@@ -273,33 +273,33 @@ func (s *Store) bucketGone() error {
 	return nil
 }
 
-// absent returns kind for a missing file, or ErrNoBucket if the whole bucket is missing.
-func (s *Store) absent(op, key string, kind error) error {
-	if err := s.bucketGone(); errors.Is(err, errNoMarker) || vfs.IsNotExist(err) {
+// notFoundError returns kind for a missing file, or ErrNoBucket if the whole bucket is missing.
+func (s *Store) notFoundError(op, key string, kind error) error {
+	if err := s.checkBucketExists(); errors.Is(err, errNoMarker) || vfs.IsNotExist(err) {
 		return objectstore.Fail(op, key, objectstore.ErrNoBucket, err)
 	} else if err != nil {
-		return s.fail(op, key, err)
+		return s.mapError(op, key, err)
 	}
 	return objectstore.Fail(op, key, kind, nil)
 }
 
-// writable returns an error if the store cannot accept writes.
-func (s *Store) writable(ctx context.Context, op, key string) error {
+// checkWritable returns an error if the store cannot accept writes.
+func (s *Store) checkWritable(ctx context.Context, op, key string) error {
 	if s.cfg.ReadOnly {
 		return objectstore.Fail(op, key, objectstore.ErrDenied, errors.New("the bucket was opened read-only"))
 	}
-	if err := s.bucketGone(); err != nil {
-		return s.absent(op, key, objectstore.ErrNoBucket)
+	if err := s.checkBucketExists(); err != nil {
+		return s.notFoundError(op, key, objectstore.ErrNoBucket)
 	}
-	if err := s.prepared(ctx); err != nil {
-		return s.fail(op, key, err)
+	if err := s.ensurePrepared(ctx); err != nil {
+		return s.mapError(op, key, err)
 	}
-	return s.certain(op, key)
+	return s.checkNoSyncFailure(op, key)
 }
 
-func (s *Store) certain(op, key string) error {
+func (s *Store) checkNoSyncFailure(op, key string) error {
 	if s.failed.Load() {
-		return objectstore.Fail(op, key, objectstore.ErrUnavailable, errNotWhole)
+		return objectstore.Fail(op, key, objectstore.ErrUnavailable, errSyncFailed)
 	}
 	return nil
 }
@@ -315,7 +315,7 @@ func (s *Store) syncDir(dir string) error {
 // makeDir creates a directory and its parents durably. It syncs existing ones once too, because their creator may have crashed before syncing.
 func (s *Store) makeDir(dir string) error {
 	s.mu.Lock()
-	done := s.made[dir]
+	done := s.syncedDirs[dir]
 	s.mu.Unlock()
 	if done {
 		return nil
@@ -333,7 +333,7 @@ func (s *Store) makeDir(dir string) error {
 		return err
 	}
 	s.mu.Lock()
-	s.made[dir] = true
+	s.syncedDirs[dir] = true
 	s.mu.Unlock()
 	return nil
 }
@@ -377,5 +377,5 @@ func (s *Store) lockKey(ctx context.Context, key string) (unlock func() error, e
 	}, nil
 }
 
-// sumOf formats a checksum for a part's file name.
-func sumOf(crc uint32) string { return fmt.Sprintf("%08x", crc) }
+// formatCRC formats a checksum for a part's file name.
+func formatCRC(crc uint32) string { return fmt.Sprintf("%08x", crc) }

@@ -21,7 +21,7 @@ func (c *counting) List(name string) ([]vfs.DirEntry, error) {
 	return all, err
 }
 
-func TestListReadsWhatItShows(t *testing.T) {
+func TestListReadsOnlyThePrefix(t *testing.T) {
 	const topics, versions = 300, 3
 	f := &counting{FS: memfs.New(memfs.Options{})}
 	s := open(t, f)

@@ -18,21 +18,21 @@ func (s *Store) Put(ctx context.Context, key string, c objectstore.Content, opts
 	if err := objectstore.CheckPut(key, c); err != nil {
 		return objectstore.Info{}, err
 	}
-	if err := s.writable(ctx, "put", key); err != nil {
+	if err := s.checkWritable(ctx, "put", key); err != nil {
 		return objectstore.Info{}, err
 	}
-	name, err := s.write(ctx, []objectstore.Content{c})
+	name, err := s.writeTemp(ctx, []objectstore.Content{c})
 	if err != nil {
-		return objectstore.Info{}, s.fail("put", key, err)
+		return objectstore.Info{}, s.mapError("put", key, err)
 	}
-	if err := s.commit(ctx, name, key, opts.IfAbsent); err != nil {
-		return objectstore.Info{}, s.fail("put", key, err)
+	if err := s.renameIntoPlace(ctx, name, key, opts.IfAbsent); err != nil {
+		return objectstore.Info{}, s.mapError("put", key, err)
 	}
 	return objectstore.Info{Key: key, Size: c.Size}, nil
 }
 
-// write writes contents to a verified, fsynced temporary file. It removes the file on error.
-func (s *Store) write(ctx context.Context, contents []objectstore.Content) (string, error) {
+// writeTemp writes contents to a verified, fsynced temporary file. It removes the file on error.
+func (s *Store) writeTemp(ctx context.Context, contents []objectstore.Content) (string, error) {
 	name := s.tmpName()
 	f, err := s.fs.Create(name)
 	if err != nil {
@@ -71,8 +71,8 @@ func copyTo(ctx context.Context, f vfs.File, off int64, c objectstore.Content) (
 	return off, err
 }
 
-// commit publishes a synced temporary file under key, or removes it on error. The outcome is unknown unless the error is an *objectstore.Error.
-func (s *Store) commit(ctx context.Context, tmp, key string, ifAbsent bool) (err error) {
+// renameIntoPlace publishes a synced temporary file under key, or removes it on error. The outcome is unknown unless the error is an *objectstore.Error.
+func (s *Store) renameIntoPlace(ctx context.Context, tmp, key string, ifAbsent bool) (err error) {
 	defer func() {
 		if err != nil {
 			if rerr := s.fs.Remove(tmp); rerr != nil && !vfs.IsNotExist(rerr) {
@@ -108,18 +108,18 @@ func (s *Store) commit(ctx context.Context, tmp, key string, ifAbsent bool) (err
 	return s.syncDir(dir)
 }
 
-// open opens the file of an object; ErrNotFound if there is none.
-func (s *Store) open(op, key string) (vfs.File, int64, error) {
+// openObject opens the file of an object; ErrNotFound if there is none.
+func (s *Store) openObject(op, key string) (vfs.File, int64, error) {
 	f, err := s.fs.Open(key)
 	switch {
 	case vfs.IsNotExist(err), errors.Is(err, syscall.EISDIR), errors.Is(err, syscall.ENOTDIR):
-		return nil, 0, s.absent(op, key, objectstore.ErrNotFound)
+		return nil, 0, s.notFoundError(op, key, objectstore.ErrNotFound)
 	case err != nil:
-		return nil, 0, s.fail(op, key, err)
+		return nil, 0, s.mapError(op, key, err)
 	}
 	size, err := f.Size()
 	if err != nil {
-		return nil, 0, errors.Join(s.fail(op, key, err), f.Close())
+		return nil, 0, errors.Join(s.mapError(op, key, err), f.Close())
 	}
 	return f, size, nil
 }
@@ -130,9 +130,9 @@ func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.Re
 		return nil, objectstore.Info{}, err
 	}
 	if ctx.Err() != nil {
-		return nil, objectstore.Info{}, s.fail("get", key, context.Cause(ctx))
+		return nil, objectstore.Info{}, s.mapError("get", key, context.Cause(ctx))
 	}
-	f, size, err := s.open("get", key)
+	f, size, err := s.openObject("get", key)
 	if err != nil {
 		return nil, objectstore.Info{}, err
 	}
@@ -164,15 +164,15 @@ func (s *Store) Head(ctx context.Context, key string) (objectstore.Info, error) 
 		return objectstore.Info{}, err
 	}
 	if ctx.Err() != nil {
-		return objectstore.Info{}, s.fail("head", key, context.Cause(ctx))
+		return objectstore.Info{}, s.mapError("head", key, context.Cause(ctx))
 	}
-	f, size, err := s.open("head", key)
+	f, size, err := s.openObject("head", key)
 	if err != nil {
 		return objectstore.Info{}, err
 	}
 	err = f.Close()
 	if err == nil && !s.cfg.ReadOnly { // a read-only copy has no pending writes
-		if err := s.certain("head", key); err != nil {
+		if err := s.checkNoSyncFailure("head", key); err != nil {
 			return objectstore.Info{}, err
 		}
 		if err = s.makeDir(path.Dir(key)); err == nil {
@@ -180,7 +180,7 @@ func (s *Store) Head(ctx context.Context, key string) (objectstore.Info, error) 
 		}
 	}
 	if err != nil {
-		return objectstore.Info{}, s.fail("head", key, err)
+		return objectstore.Info{}, s.mapError("head", key, err)
 	}
 	return objectstore.Info{Key: key, Size: size}, nil
 }
@@ -192,26 +192,26 @@ func (s *Store) Delete(ctx context.Context, keys []string) []error {
 		return errs
 	}
 	for i, key := range keys {
-		if errs[i] = s.writable(ctx, "delete", key); errs[i] == nil {
-			errs[i] = s.remove(ctx, key)
+		if errs[i] = s.checkWritable(ctx, "delete", key); errs[i] == nil {
+			errs[i] = s.deleteObject(ctx, key)
 		}
 	}
 	return errs
 }
 
-func (s *Store) remove(ctx context.Context, key string) (err error) {
+func (s *Store) deleteObject(ctx context.Context, key string) (err error) {
 	unlock, err := s.lockKey(ctx, key)
 	if err != nil {
-		return s.fail("delete", key, err)
+		return s.mapError("delete", key, err)
 	}
-	defer func() { err = errors.Join(err, s.fail("delete", key, unlock())) }()
+	defer func() { err = errors.Join(err, s.mapError("delete", key, unlock())) }()
 	st, err := s.fs.Stat(key)
 	if err == nil && !st.Dir {
 		err = s.fs.Remove(key)
 	}
 	if vfs.IsNotExist(err) || errors.Is(err, syscall.ENOTDIR) {
-		if err = s.bucketGone(); err != nil {
-			return s.absent("delete", key, objectstore.ErrNoBucket)
+		if err = s.checkBucketExists(); err != nil {
+			return s.notFoundError("delete", key, objectstore.ErrNoBucket)
 		}
 	}
 	// Sync even if the file was missing, because an earlier removal may not be durable.
@@ -221,7 +221,7 @@ func (s *Store) remove(ctx context.Context, key string) (err error) {
 		}
 		err = nil // the directory is missing too, so sync its parent
 	}
-	return s.fail("delete", key, err)
+	return s.mapError("delete", key, err)
 }
 
 // List implements objectstore.Bucket. It reads only the directories that can contribute to the page, in key order. Modified is not set.
@@ -230,16 +230,16 @@ func (s *Store) List(ctx context.Context, prefix, after string, limit int) (obje
 	if err != nil {
 		return objectstore.Page{}, err
 	}
-	if err := s.bucketGone(); err != nil {
-		return objectstore.Page{}, s.absent("list", prefix, objectstore.ErrNoBucket)
+	if err := s.checkBucketExists(); err != nil {
+		return objectstore.Page{}, s.notFoundError("list", prefix, objectstore.ErrNoBucket)
 	}
 	base := prefix[:strings.LastIndexByte(prefix, '/')+1]
 	if base != "" && objectstore.CheckKey("list", strings.TrimSuffix(base, "/")) != nil {
 		return objectstore.Page{}, nil // no valid key has this prefix, and it might escape the directory
 	}
 	w := walk{s: s, prefix: prefix, after: after, limit: limit}
-	if err := w.dir(ctx, base); err != nil {
-		return objectstore.Page{}, s.fail("list", prefix, err)
+	if err := w.listDir(ctx, base); err != nil {
+		return objectstore.Page{}, s.mapError("list", prefix, err)
 	}
 	return w.page, nil
 }
@@ -251,8 +251,8 @@ type walk struct {
 	page          objectstore.Page
 }
 
-// dir adds one directory's objects to the page. base is "" or ends with a slash.
-func (w *walk) dir(ctx context.Context, base string) error {
+// listDir adds one directory's objects to the page. base is "" or ends with a slash.
+func (w *walk) listDir(ctx context.Context, base string) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
@@ -275,7 +275,7 @@ func (w *walk) dir(ctx context.Context, base string) error {
 			if !below || name < w.after && !strings.HasPrefix(w.after, name) { // all of it is before after
 				continue
 			}
-			if err := w.dir(ctx, name); err != nil || w.page.More {
+			if err := w.listDir(ctx, name); err != nil || w.page.More {
 				return err
 			}
 			continue

@@ -41,21 +41,21 @@ func (s *Store) StartUpload(ctx context.Context, key string, _ objectstore.PutOp
 	if err := objectstore.CheckKey("start upload", key); err != nil {
 		return nil, err
 	}
-	if err := s.writable(ctx, "start upload", key); err != nil {
+	if err := s.checkWritable(ctx, "start upload", key); err != nil {
 		return nil, err
 	}
 	var random [12]byte
 	_, _ = rand.Read(random[:]) // never fails
 	u := &upload{s: s, key: key, id: hex.EncodeToString(random[:])}
-	if err := s.begin(ctx, u); err != nil {
-		return nil, s.fail("start upload", key, err)
+	if err := s.createUploadDir(ctx, u); err != nil {
+		return nil, s.mapError("start upload", key, err)
 	}
 	return u, nil
 }
 
-// begin atomically creates an upload's directory.
-func (s *Store) begin(ctx context.Context, u *upload) error {
-	note, err := s.write(ctx, []objectstore.Content{objectstore.ContentOf([]byte(u.key))})
+// createUploadDir atomically creates an upload's directory.
+func (s *Store) createUploadDir(ctx context.Context, u *upload) error {
+	note, err := s.writeTemp(ctx, []objectstore.Content{objectstore.ContentOf([]byte(u.key))})
 	if err != nil {
 		return err
 	}
@@ -91,23 +91,23 @@ func (s *Store) ListUploads(ctx context.Context, prefix, after string, limit int
 		return objectstore.UploadPage{}, err
 	}
 	dirs, err := s.fs.List(uploadDir)
-	if vfs.IsNotExist(err) && s.bucketGone() == nil { // never opened for writing
+	if vfs.IsNotExist(err) && s.checkBucketExists() == nil { // never opened for writing
 		return objectstore.UploadPage{}, nil
 	}
 	if err != nil {
-		return objectstore.UploadPage{}, s.fail("list uploads", prefix, err)
+		return objectstore.UploadPage{}, s.mapError("list uploads", prefix, err)
 	}
 	var all []objectstore.UploadInfo
 	for _, d := range dirs {
 		if ctx.Err() != nil {
-			return objectstore.UploadPage{}, s.fail("list uploads", prefix, context.Cause(ctx))
+			return objectstore.UploadPage{}, s.mapError("list uploads", prefix, context.Cause(ctx))
 		}
 		key, err := s.keyOf(d.Name)
 		if errors.Is(err, objectstore.ErrNoUpload) {
 			continue // gone since, or half removed
 		}
 		if err != nil {
-			return objectstore.UploadPage{}, s.fail("list uploads", prefix, err)
+			return objectstore.UploadPage{}, s.mapError("list uploads", prefix, err)
 		}
 		all = append(all, objectstore.UploadInfo{Key: key, ID: d.Name})
 	}
@@ -122,7 +122,7 @@ func (s *Store) keyOf(id string) (string, error) {
 	}
 	f, err := s.fs.Open(path.Join(uploadDir, id, keyFile))
 	if vfs.IsNotExist(err) {
-		return "", s.absent("upload", "", objectstore.ErrNoUpload)
+		return "", s.notFoundError("upload", "", objectstore.ErrNoUpload)
 	}
 	if err != nil {
 		return "", err
@@ -143,8 +143,8 @@ func (u *upload) Key() string { return u.key }
 // ID implements objectstore.Upload.
 func (u *upload) ID() string { return u.id }
 
-// check returns nil if the upload exists and belongs to its key.
-func (u *upload) check(op string) error {
+// checkExists returns nil if the upload exists and belongs to its key.
+func (u *upload) checkExists(op string) error {
 	if err := objectstore.CheckKey(op, u.key); err != nil {
 		return err
 	}
@@ -156,12 +156,12 @@ func (u *upload) check(op string) error {
 	if err == nil && key != u.key {
 		return objectstore.Fail(op, u.key, objectstore.ErrNoUpload, fmt.Errorf("upload %s is for another key", u.id))
 	}
-	return u.s.fail(op, u.key, err)
+	return u.s.mapError(op, u.key, err)
 }
 
 // partName includes the size and CRC, so that replacing a part never changes one that Parts has returned.
 func partName(p objectstore.Part) string {
-	return fmt.Sprintf("%05d-%d-%s", p.Number, p.Size, sumOf(p.Sum.CRC32C))
+	return fmt.Sprintf("%05d-%d-%s", p.Number, p.Size, formatCRC(p.Sum.CRC32C))
 }
 
 func parsePart(name string) (objectstore.Part, bool) {
@@ -181,37 +181,37 @@ func (u *upload) PutPart(ctx context.Context, number int, c objectstore.Content)
 	if err := objectstore.CheckPart(u.key, number, c); err != nil {
 		return objectstore.Part{}, err
 	}
-	if err := errors.Join(u.s.writable(ctx, "put part", u.key), u.check("put part")); err != nil {
+	if err := errors.Join(u.s.checkWritable(ctx, "put part", u.key), u.checkExists("put part")); err != nil {
 		return objectstore.Part{}, err
 	}
 	p := objectstore.Part{Number: number, Size: c.Size, Sum: objectstore.FullSum(c.CRC32C)}
 	p.Tag = partName(p)
-	tmp, err := u.s.write(ctx, []objectstore.Content{c})
+	tmp, err := u.s.writeTemp(ctx, []objectstore.Content{c})
 	if err != nil {
-		return objectstore.Part{}, u.s.fail("put part", u.key, err)
+		return objectstore.Part{}, u.s.mapError("put part", u.key, err)
 	}
 	if err := u.s.fs.Rename(tmp, path.Join(u.dir(), p.Tag)); err != nil {
 		err = errors.Join(err, u.s.fs.Remove(tmp))
-		if gone := u.check("put part"); gone != nil { // completed or aborted meanwhile
+		if gone := u.checkExists("put part"); gone != nil { // completed or aborted meanwhile
 			return objectstore.Part{}, gone
 		}
-		return objectstore.Part{}, u.s.fail("put part", u.key, err)
+		return objectstore.Part{}, u.s.mapError("put part", u.key, err)
 	}
 	err = u.s.syncDir(u.dir())
 	if err == nil { // older ones of the number; a crash here leaves two whole parts, and Complete names one
 		err = u.removeParts(func(old objectstore.Part) bool { return old.Number == number && old.Tag != p.Tag })
 	}
 	if vfs.IsNotExist(err) { // aborted meanwhile
-		return objectstore.Part{}, u.s.absent("put part", u.key, objectstore.ErrNoUpload)
+		return objectstore.Part{}, u.s.notFoundError("put part", u.key, objectstore.ErrNoUpload)
 	}
 	if err != nil {
-		return objectstore.Part{}, u.s.fail("put part", u.key, err)
+		return objectstore.Part{}, u.s.mapError("put part", u.key, err)
 	}
 	return p, nil
 }
 
 func (u *upload) removeParts(which func(objectstore.Part) bool) error {
-	parts, err := u.list()
+	parts, err := u.listParts()
 	for _, p := range parts {
 		if err == nil && which(p) {
 			if err = u.s.fs.Remove(path.Join(u.dir(), p.Tag)); vfs.IsNotExist(err) {
@@ -222,7 +222,7 @@ func (u *upload) removeParts(which func(objectstore.Part) bool) error {
 	return err
 }
 
-func (u *upload) list() ([]objectstore.Part, error) {
+func (u *upload) listParts() ([]objectstore.Part, error) {
 	entries, err := u.s.fs.List(u.dir())
 	if err != nil {
 		return nil, err
@@ -238,21 +238,21 @@ func (u *upload) list() ([]objectstore.Part, error) {
 
 // Parts implements objectstore.Upload.
 func (u *upload) Parts(ctx context.Context) ([]objectstore.Part, error) {
-	if err := u.check("list parts"); err != nil {
+	if err := u.checkExists("list parts"); err != nil {
 		return nil, err
 	}
 	if ctx.Err() != nil {
-		return nil, u.s.fail("list parts", u.key, context.Cause(ctx))
+		return nil, u.s.mapError("list parts", u.key, context.Cause(ctx))
 	}
-	parts, err := u.list()
+	parts, err := u.listParts()
 	if err == nil && !u.s.cfg.ReadOnly {
 		err = u.s.syncDir(u.dir()) // returned parts must be durable
 	}
 	if vfs.IsNotExist(err) {
-		return nil, u.s.absent("list parts", u.key, objectstore.ErrNoUpload)
+		return nil, u.s.notFoundError("list parts", u.key, objectstore.ErrNoUpload)
 	}
 	if err != nil {
-		return nil, u.s.fail("list parts", u.key, err)
+		return nil, u.s.mapError("list parts", u.key, err)
 	}
 	// A crash can leave two complete parts with one number. Return one; the caller can upload the other again.
 	return slices.CompactFunc(parts, func(a, b objectstore.Part) bool { return a.Number == b.Number }), nil
@@ -263,23 +263,23 @@ func (u *upload) Complete(ctx context.Context, parts []objectstore.Part, opts ob
 	if err := objectstore.CheckComplete(u.key, parts); err != nil {
 		return objectstore.Info{}, err
 	}
-	if err := errors.Join(u.s.writable(ctx, "complete", u.key), u.check("complete")); err != nil {
+	if err := errors.Join(u.s.checkWritable(ctx, "complete", u.key), u.checkExists("complete")); err != nil {
 		return objectstore.Info{}, err
 	}
-	tmp, size, err := u.join(ctx, parts)
+	tmp, size, err := u.concatParts(ctx, parts)
 	if err != nil {
-		return objectstore.Info{}, u.s.fail("complete", u.key, err)
+		return objectstore.Info{}, u.s.mapError("complete", u.key, err)
 	}
-	if err := u.s.commit(ctx, tmp, u.key, opts.IfAbsent); err != nil {
-		return objectstore.Info{}, u.s.fail("complete", u.key, err)
+	if err := u.s.renameIntoPlace(ctx, tmp, u.key, opts.IfAbsent); err != nil {
+		return objectstore.Info{}, u.s.mapError("complete", u.key, err)
 	}
 	// The object is durable, so a failed cleanup only wastes space.
 	_ = u.remove()
 	return objectstore.Info{Key: u.key, Size: size}, nil
 }
 
-// join writes one temporary file of the parts.
-func (u *upload) join(ctx context.Context, parts []objectstore.Part) (tmp string, size int64, err error) {
+// concatParts writes one temporary file of the parts.
+func (u *upload) concatParts(ctx context.Context, parts []objectstore.Part) (tmp string, size int64, err error) {
 	contents := make([]objectstore.Content, len(parts))
 	var files []io.Closer
 	defer func() {
@@ -297,9 +297,9 @@ func (u *upload) join(ctx context.Context, parts []objectstore.Part) (tmp string
 		contents[i] = objectstore.Content{Bytes: f, Size: known.Size, CRC32C: known.Sum.CRC32C}
 		size += known.Size
 	}
-	tmp, err = u.s.write(ctx, contents)
+	tmp, err = u.s.writeTemp(ctx, contents)
 	if vfs.IsNotExist(err) {
-		if gone := u.check("complete"); gone != nil {
+		if gone := u.checkExists("complete"); gone != nil {
 			return "", 0, gone
 		}
 		return "", 0, fmt.Errorf("%w: a part is missing: %w", objectstore.ErrInvalid, err)
@@ -343,15 +343,15 @@ func (l *lazyFile) Close() error {
 
 // Abort implements objectstore.Upload.
 func (u *upload) Abort(ctx context.Context) error {
-	if err := u.s.writable(ctx, "abort", u.key); err != nil {
+	if err := u.s.checkWritable(ctx, "abort", u.key); err != nil {
 		return err
 	}
-	if err := u.check("abort"); errors.Is(err, objectstore.ErrNoUpload) {
+	if err := u.checkExists("abort"); errors.Is(err, objectstore.ErrNoUpload) {
 		return nil
 	} else if err != nil {
 		return err
 	}
-	return u.s.fail("abort", u.key, u.remove())
+	return u.s.mapError("abort", u.key, u.remove())
 }
 
 // remove deletes the upload atomically by first renaming it into tmp.

@@ -75,7 +75,7 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 		DisableCompression: true, // objects must not be transformed
 	}
 	core, err := minio.NewCore(cfg.Endpoint, &minio.Options{
-		Creds: creds, Secure: !cfg.Plain, Transport: definite{tr}, Region: cfg.Region, BucketLookup: minio.BucketLookupPath, MaxRetries: 1,
+		Creds: creds, Secure: !cfg.Plain, Transport: strictTransport{tr}, Region: cfg.Region, BucketLookup: minio.BucketLookupPath, MaxRetries: 1,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("open bucket %s at %s: %w: %w", cfg.Bucket, cfg.Endpoint, objectstore.ErrInvalid, err)
@@ -91,16 +91,16 @@ func (s *Store) Close() error {
 	return nil
 }
 
-// definite fails a 404 that has no S3 error body, so that minio-go does not mistake a proxy's response for a missing object. It also limits buffered responses.
-type definite struct{ http.RoundTripper }
+// strictTransport fails a 404 that has no S3 error body, so that minio-go does not mistake a proxy's response for a missing object. It also limits buffered responses.
+type strictTransport struct{ http.RoundTripper }
 
-func (d definite) RoundTrip(req *http.Request) (*http.Response, error) {
+func (d strictTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 	resp, err := d.RoundTripper.RoundTrip(req)
 	if err != nil {
 		return nil, err
 	}
 	if req.Method != http.MethodGet || req.URL.RawQuery != "" || resp.StatusCode >= 300 { // all but an object's bytes
-		s3code.Bound(resp)
+		s3code.LimitBody(resp)
 	}
 	if resp.StatusCode != http.StatusNotFound || req.Method == http.MethodHead {
 		return resp, nil
@@ -116,19 +116,19 @@ func (d definite) RoundTrip(req *http.Request) (*http.Response, error) {
 	return resp, nil
 }
 
-// fail converts a minio-go error to an *objectstore.Error.
-func (s *Store) fail(ctx context.Context, op, key string, err error) error {
-	err = s3code.Fail(ctx, op, key, err, answer)
+// mapError converts a minio-go error to an *objectstore.Error.
+func (s *Store) mapError(ctx context.Context, op, key string, err error) error {
+	err = s3code.Fail(ctx, op, key, err, parseResponse)
 	if e, ok := errors.AsType[*objectstore.Error](err); ok && e.Code == objectstore.CodeExpiredToken {
 		s.creds.Expire()
 	}
 	return err
 }
 
-// answer extracts the store's response from err, if there is one.
-func answer(err error) (a s3code.Answer) {
+// parseResponse extracts the store's response from err, if there is one.
+func parseResponse(err error) (a s3code.Response) {
 	if resp, ok := errors.AsType[minio.ErrorResponse](err); ok {
-		a = s3code.Answer{Status: resp.StatusCode, Code: resp.Code, Message: resp.Message, RequestID: resp.RequestID}
+		a = s3code.Response{Status: resp.StatusCode, Code: resp.Code, Message: resp.Message, RequestID: resp.RequestID}
 		if strings.Contains(a.Code, " ") { // just the HTTP status text
 			a.Code = ""
 		}
@@ -136,8 +136,8 @@ func answer(err error) (a s3code.Answer) {
 	return a
 }
 
-// sum parses the checksum headers of a response.
-func sum(crc, mode string) objectstore.Checksum {
+// parseChecksum parses the checksum headers of a response.
+func parseChecksum(crc, mode string) objectstore.Checksum {
 	c := objectstore.ParseChecksum(crc)
 	if mode == "COMPOSITE" && c.Kind == objectstore.Full {
 		c.Kind = objectstore.Composite

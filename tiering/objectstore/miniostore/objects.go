@@ -20,9 +20,9 @@ func (s *Store) Put(ctx context.Context, key string, c objectstore.Content, opts
 	body := objectstore.NewSender(c)
 	out, err := s.core.PutObject(ctx, s.cfg.Bucket, key, body, c.Size, "", "", s.putOptions(opts, map[string]string{crcHeader: objectstore.FullSum(c.CRC32C).String()}))
 	if err != nil {
-		return objectstore.Info{}, body.Blame("put", key, s.fail(ctx, "put", key, err))
+		return objectstore.Info{}, body.AttributeError("put", key, s.mapError(ctx, "put", key, err))
 	}
-	info := objectstore.Info{Key: key, Size: c.Size, ETag: out.ETag, Sum: sum(out.ChecksumCRC32C, out.ChecksumMode)}
+	info := objectstore.Info{Key: key, Size: c.Size, ETag: out.ETag, Sum: parseChecksum(out.ChecksumCRC32C, out.ChecksumMode)}
 	return objectstore.Confirm(ctx, s, "put", objectstore.WantContent(c), info)
 }
 
@@ -42,12 +42,12 @@ func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.Re
 	}
 	body, o, header, err := s.core.GetObject(ctx, s.cfg.Bucket, key, opts)
 	if err != nil {
-		return nil, objectstore.Info{}, s.fail(ctx, "get", key, err)
+		return nil, objectstore.Info{}, s.mapError(ctx, "get", key, err)
 	}
 	info := objectstore.Info{Key: key, Size: o.Size, ETag: o.ETag, Modified: o.LastModified}
 	n := o.Size
 	if r == objectstore.Whole {
-		info.Sum = sum(o.ChecksumCRC32C, o.ChecksumMode)
+		info.Sum = parseChecksum(o.ChecksumCRC32C, o.ChecksumMode)
 		if n < 0 {
 			err = objectstore.Fail("get", key, objectstore.ErrUnavailable, errors.New("the response has no content length"))
 		}
@@ -67,17 +67,17 @@ func (s *Store) Head(ctx context.Context, key string) (objectstore.Info, error) 
 	}
 	o, err := s.core.StatObject(ctx, s.cfg.Bucket, key, minio.StatObjectOptions{Checksum: true})
 	if err != nil {
-		return objectstore.Info{}, s3code.HeadFault(key, s.fail(ctx, "head", key, err), func() (io.Closer, error) {
+		return objectstore.Info{}, s3code.ExplainHeadError(key, s.mapError(ctx, "head", key, err), func() (io.Closer, error) {
 			opts := minio.GetObjectOptions{}
 			opts.Set("Range", "bytes=0-0")
 			body, _, _, err := s.core.GetObject(ctx, s.cfg.Bucket, key, opts)
-			return body, s.fail(ctx, "head", key, err)
+			return body, s.mapError(ctx, "head", key, err)
 		})
 	}
 	if o.Size < 0 {
 		return objectstore.Info{}, objectstore.Fail("head", key, objectstore.ErrUnavailable, errors.New("the response has no content length"))
 	}
-	return objectstore.Info{Key: key, Size: o.Size, ETag: o.ETag, Sum: sum(o.ChecksumCRC32C, o.ChecksumMode), Modified: o.LastModified}, nil
+	return objectstore.Info{Key: key, Size: o.Size, ETag: o.ETag, Sum: parseChecksum(o.ChecksumCRC32C, o.ChecksumMode), Modified: o.LastModified}, nil
 }
 
 // List implements objectstore.Bucket. It reads one extra object to determine More.
@@ -91,7 +91,7 @@ func (s *Store) List(ctx context.Context, prefix, after string, limit int) (obje
 		Prefix: prefix, Recursive: true, StartAfter: after, MaxKeys: min(limit+1, objectstore.MaxList),
 	}) {
 		if o.Err != nil {
-			return objectstore.Page{}, s.fail(ctx, "list", prefix, o.Err)
+			return objectstore.Page{}, s.mapError(ctx, "list", prefix, o.Err)
 		}
 		if len(page.Objects) == limit {
 			page.More = true
@@ -100,7 +100,7 @@ func (s *Store) List(ctx context.Context, prefix, after string, limit int) (obje
 		page.Objects = append(page.Objects, objectstore.Info{Key: o.Key, Size: o.Size, Modified: o.LastModified})
 	}
 	if ctx.Err() != nil { // the iterator just ends
-		return objectstore.Page{}, s.fail(ctx, "list", prefix, context.Cause(ctx))
+		return objectstore.Page{}, s.mapError(ctx, "list", prefix, context.Cause(ctx))
 	}
 	return page, nil
 }
@@ -114,7 +114,7 @@ func (s *Store) Delete(ctx context.Context, keys []string) []error {
 	said := map[string]error{}
 	all := func(err error) []error {
 		for i, key := range keys {
-			errs[i] = s.fail(ctx, "delete", key, err)
+			errs[i] = s.mapError(ctx, "delete", key, err)
 		}
 		return errs
 	}
@@ -132,7 +132,7 @@ func (s *Store) Delete(ctx context.Context, keys []string) []error {
 		if r.ObjectName == "" && r.Err != nil {
 			return all(r.Err)
 		}
-		if err := s.fail(ctx, "delete", r.ObjectName, r.Err); !errors.Is(err, objectstore.ErrNotFound) {
+		if err := s.mapError(ctx, "delete", r.ObjectName, r.Err); !errors.Is(err, objectstore.ErrNotFound) {
 			said[r.ObjectName] = err
 		} else {
 			said[r.ObjectName] = nil
@@ -141,7 +141,7 @@ func (s *Store) Delete(ctx context.Context, keys []string) []error {
 	for i, key := range keys {
 		if answer, ok := said[key]; ok {
 			errs[i] = answer
-		} else if errs[i] = s.fail(ctx, "delete", key, context.Cause(ctx)); errs[i] == nil {
+		} else if errs[i] = s.mapError(ctx, "delete", key, context.Cause(ctx)); errs[i] == nil {
 			errs[i] = objectstore.Fail("delete", key, objectstore.ErrUnavailable, errors.New("the response omits the key"))
 		}
 	}

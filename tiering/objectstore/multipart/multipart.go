@@ -21,13 +21,13 @@ type Client interface {
 	Complete(ctx context.Context, key, id string, parts []objectstore.Part, ifAbsent bool) (objectstore.Info, error)
 	Abort(ctx context.Context, key, id string) error
 	// List returns one page of uploads after a marker, and the next marker if there are more.
-	List(ctx context.Context, prefix string, after Place, limit int) (page objectstore.UploadPage, next Place, err error)
+	List(ctx context.Context, prefix string, after Marker, limit int) (page objectstore.UploadPage, next Marker, err error)
 	// Confirm verifies that the store has what was sent.
 	Confirm(ctx context.Context, op string, want objectstore.Want, info objectstore.Info) (objectstore.Info, error)
 }
 
-// Place is a pagination position: after this upload, or after all uploads of Key if ID is empty.
-type Place struct{ Key, ID string }
+// Marker is a pagination position: after this upload, or after all uploads of Key if ID is empty.
+type Marker struct{ Key, ID string }
 
 // Uploads implements the multipart methods of objectstore.Bucket.
 type Uploads struct{ Client Client }
@@ -56,7 +56,7 @@ func (u Uploads) ListUploads(ctx context.Context, prefix, after string, limit in
 	if err != nil {
 		return objectstore.UploadPage{}, err
 	}
-	for at := (Place{Key: after}); ; {
+	for at := (Marker{Key: after}); ; {
 		page, next, err := u.Client.List(ctx, prefix, at, limit)
 		if err != nil {
 			return objectstore.UploadPage{}, err
@@ -91,7 +91,7 @@ func (u *upload) PutPart(ctx context.Context, number int, c objectstore.Content)
 	body := objectstore.NewSender(c)
 	p, err := u.client.PutPart(ctx, u.key, u.id, number, body, c)
 	if err != nil {
-		return objectstore.Part{}, body.Blame("put part", u.key, err)
+		return objectstore.Part{}, body.AttributeError("put part", u.key, err)
 	}
 	p.Number, p.Size = number, c.Size
 	// If the store reports no checksum, the whole object is read back after Complete.

@@ -181,9 +181,9 @@ func testRoundTrip(t *testing.T, b objectstore.Bucket) {
 		t.Errorf("the store keeps CRC32C %08x, put was %08x", head.Sum.CRC32C, c.CRC32C)
 	}
 	equal(t, "get", get(t, b, info.Key, objectstore.Whole), data)
-	_, err = objectstore.Settle(within(t), b, info.Key, objectstore.WantContent(objectstore.ContentOf(data)))
+	_, err = objectstore.Verify(within(t), b, info.Key, objectstore.WantContent(objectstore.ContentOf(data)))
 	ok(t, err)
-	_, err = objectstore.Settle(within(t), b, info.Key, objectstore.WantContent(objectstore.ContentOf(Bytes(300_001)[:300_000])))
+	_, err = objectstore.Verify(within(t), b, info.Key, objectstore.WantContent(objectstore.ContentOf(Bytes(300_001)[:300_000])))
 	is(t, "settle with other bytes", err, objectstore.ErrCorrupt)
 }
 
@@ -490,7 +490,7 @@ func testDelete(t *testing.T, b objectstore.Bucket) {
 	absent(t, b, "d/a")
 	absent(t, b, "d/c")
 	equal(t, "what was not deleted", get(t, b, "d/b", objectstore.Whole), Bytes(10))
-	for _, err := range objectstore.Erase(within(t), b, []string{"d/b", "d/a"}) {
+	for _, err := range objectstore.DeleteAndVerify(within(t), b, []string{"d/b", "d/a"}) {
 		ok(t, err)
 	}
 	absent(t, b, "d/b")
@@ -530,9 +530,9 @@ func testParallel(t *testing.T, b objectstore.Bucket) {
 
 // testUnder: two prefixes of one bucket do not see each other.
 func testUnder(t *testing.T, b objectstore.Bucket) {
-	one, err := objectstore.Under(b, "one")
+	one, err := objectstore.WithPrefix(b, "one")
 	ok(t, err)
-	two, err := objectstore.Under(b, "one-more")
+	two, err := objectstore.WithPrefix(b, "one-more")
 	ok(t, err)
 	put(t, one, "o", []byte("1"))
 	put(t, two, "o", []byte("2"))
@@ -562,7 +562,7 @@ func testUnder(t *testing.T, b objectstore.Bucket) {
 	ok(t, up.Abort(within(t)))
 	ok(t, errors.Join(one.Delete(within(t), []string{"o"})...))
 	absent(t, one, "o")
-	if _, err := objectstore.Under(b, "one/"); err == nil {
+	if _, err := objectstore.WithPrefix(b, "one/"); err == nil {
 		t.Error("a prefix with a slash at its end was taken")
 	}
 }

@@ -52,7 +52,7 @@ func testUpload(t *testing.T, b objectstore.Bucket) {
 	if c := objectstore.ContentOf(data); want.CRC32C != c.CRC32C {
 		t.Errorf("CRC32C of the parts together is %08x, of the whole %08x", want.CRC32C, c.CRC32C)
 	}
-	_, err = objectstore.Settle(within(t), b, "u/big", want)
+	_, err = objectstore.Verify(within(t), b, "u/big", want)
 	ok(t, err)
 	ok(t, objectstore.ReadBack(within(t), b, "u/big", want))
 	equal(t, "range over a seam", get(t, b, "u/big", objectstore.Range{Offset: partSize - 10, Length: 20}), data[partSize-10:partSize+10])
@@ -60,7 +60,7 @@ func testUpload(t *testing.T, b objectstore.Bucket) {
 	if _, err := up.Complete(within(t), parts, objectstore.PutOptions{}); err != nil {
 		is(t, "second complete", err, objectstore.ErrNoUpload)
 	}
-	_, err = objectstore.Settle(within(t), b, "u/big", want)
+	_, err = objectstore.Verify(within(t), b, "u/big", want)
 	ok(t, err)
 	ok(t, up.Abort(within(t)))
 	equal(t, "after abort", get(t, b, "u/big", objectstore.Whole), data)

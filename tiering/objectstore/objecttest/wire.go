@@ -177,7 +177,7 @@ func wireLostReply(w wire) {
 	_, err := w.b.Put(within(w), "o", data, objectstore.PutOptions{})
 	is(w, "put", err, objectstore.ErrUnavailable)
 	w.healed(1)
-	_, err = objectstore.Settle(within(w), w.b, "o", objectstore.WantContent(data))
+	_, err = objectstore.Verify(within(w), w.b, "o", objectstore.WantContent(data))
 	ok(w, err)
 
 	r := retry.Wrap(w.b, retry.Config{FirstPause: time.Millisecond})
@@ -188,7 +188,7 @@ func wireLostReply(w wire) {
 		w.Errorf("its own object was taken for another's: %v", err)
 	}
 	w.healed(1)
-	_, err = objectstore.Settle(within(w), w.b, "owner", objectstore.WantContent(data))
+	_, err = objectstore.Verify(within(w), w.b, "owner", objectstore.WantContent(data))
 	ok(w, err)
 
 	up, parts := begin(w, r, "u", Bytes(partSize+5))
@@ -230,7 +230,7 @@ func wireHang(w wire) {
 	_ = rc.Close()
 	w.healed(1)
 	w.p.Add(Spoil{Match: Method(http.MethodGet, ""), Reply: Body(Half, true), Times: 1})
-	got, err := w.read(retry.Wrap(w.b, retry.Config{Silence: 300 * time.Millisecond, FirstPause: time.Millisecond}), "o", objectstore.Whole)
+	got, err := w.read(retry.Wrap(w.b, retry.Config{IdleTimeout: 300 * time.Millisecond, FirstPause: time.Millisecond}), "o", objectstore.Whole)
 	ok(w, err)
 	equal(w, "resumed", got, data)
 	w.healed(1)
@@ -291,7 +291,7 @@ func wireDeleteLies(w wire) {
 	keys := []string{"a", "b"}
 	w.p.Add(Spoil{Match: Method(http.MethodPost, ""), Answer: answer("<Deleted><Key>a</Key></Deleted><Deleted><Key>b</Key></Deleted>")})
 	ok(w, errors.Join(w.b.Delete(within(w), keys)...))
-	for i, err := range objectstore.Erase(within(w), w.b, keys) {
+	for i, err := range objectstore.DeleteAndVerify(within(w), w.b, keys) {
 		is(w, keys[i], err, objectstore.ErrStillThere)
 	}
 	w.healed(2)

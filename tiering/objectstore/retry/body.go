@@ -16,7 +16,7 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // Get implements objectstore.Bucket.
 func (b *Bucket) Get(ctx context.Context, key string, r objectstore.Range) (io.ReadCloser, objectstore.Info, error) {
-	s, info, err := b.open(ctx, key, r)
+	s, info, err := b.openStream(ctx, key, r)
 	if err != nil {
 		return nil, objectstore.Info{}, err
 	}
@@ -24,7 +24,7 @@ func (b *Bucket) Get(ctx context.Context, key string, r objectstore.Range) (io.R
 	if err != nil {
 		return nil, objectstore.Info{}, errors.Join(err, s.close())
 	}
-	o := &body{b: b, pauses: b.pauses(), ctx: ctx, info: info, next: r.Offset, end: r.Offset + n, stream: s, left: b.cfg.Silence + b.transfer(n)}
+	o := &body{b: b, pauses: b.pauses(), ctx: ctx, info: info, next: r.Offset, end: r.Offset + n, stream: s, left: b.cfg.IdleTimeout + b.transferTimeout(n)}
 	o.whole = r.Offset == 0 && n == info.Size && info.Sum.Kind == objectstore.Full
 	return o, info, nil
 }
@@ -41,11 +41,11 @@ func (s *stream) close() error {
 	return err
 }
 
-// open sends a GET with retries and returns the unread body.
-func (b *Bucket) open(ctx context.Context, key string, r objectstore.Range) (*stream, objectstore.Info, error) {
+// openStream sends a GET with retries and returns the unread body.
+func (b *Bucket) openStream(ctx context.Context, key string, r objectstore.Range) (*stream, objectstore.Info, error) {
 	var s *stream
 	var info objectstore.Info
-	err := b.do(ctx, call{op: "get", key: key, silence: b.cfg.Silence}, func(attempt context.Context, _ func()) error {
+	err := b.doWithRetry(ctx, call{op: "get", key: key, idleTimeout: b.cfg.IdleTimeout}, func(attempt context.Context, _ func()) error {
 		// The attempt's context ends with the attempt, the body's must not.
 		bctx, cancel := context.WithCancelCause(ctx)
 		stop := context.AfterFunc(attempt, func() { cancel(context.Cause(attempt)) })
@@ -81,7 +81,7 @@ type body struct {
 // Read implements io.Reader.
 func (o *body) Read(p []byte) (int, error) {
 	for o.err == nil && len(p) > 0 {
-		n, err := o.read(p)
+		n, err := o.readWithDeadline(p)
 		o.next += int64(n)
 		if o.whole {
 			o.crc = crc32.Update(o.crc, castagnoli, p[:n])
@@ -91,7 +91,7 @@ func (o *body) Read(p []byte) (int, error) {
 			return n, nil // the next read repeats any error
 		case err == nil:
 		case errors.Is(err, io.EOF):
-			o.err = o.finish()
+			o.err = o.verifyAtEOF()
 		default:
 			o.err = o.resume(err)
 		}
@@ -99,9 +99,9 @@ func (o *body) Read(p []byte) (int, error) {
 	return 0, o.err
 }
 
-// read is one read of the stream under the deadlines.
-func (o *body) read(p []byte) (int, error) {
-	silence := min(o.b.cfg.Silence, o.left)
+// readWithDeadline is one read of the stream under the deadlines.
+func (o *body) readWithDeadline(p []byte) (int, error) {
+	silence := min(o.b.cfg.IdleTimeout, o.left)
 	began, s := time.Now(), o.stream
 	t := time.AfterFunc(silence, func() { s.cancel(fmt.Errorf("%w: no byte for %v", ErrStalled, silence)) })
 	n, err := s.Read(p)
@@ -110,7 +110,7 @@ func (o *body) read(p []byte) (int, error) {
 	return n, err
 }
 
-func (o *body) finish() error {
+func (o *body) verifyAtEOF() error {
 	if o.whole && o.crc != o.info.Sum.CRC32C {
 		return objectstore.Fail("get", o.info.Key, objectstore.ErrCorrupt, fmt.Errorf("CRC32C is %08x, but the store reports %08x", o.crc, o.info.Sum.CRC32C))
 	}
@@ -119,16 +119,16 @@ func (o *body) finish() error {
 
 // resume opens a new stream where the old one failed, or returns the final error.
 func (o *body) resume(err error) error {
-	o.b.limit.died(err)
+	o.b.limit.recordStreamError(err)
 	o.failed++
 	if !errors.Is(err, objectstore.ErrUnavailable) || o.ctx.Err() != nil || o.failed >= o.b.cfg.Attempts || o.next == o.end {
-		return counted(err, o.failed)
+		return withAttempts(err, o.failed)
 	}
 	_ = o.stream.close() // dead, and there is nothing to lose
 	if cause := pause.For(o.ctx, o.pauses.Next()); cause != nil {
-		return counted(objectstore.Fail("get", o.info.Key, objectstore.ErrUnavailable, errors.Join(err, cause)), o.failed)
+		return withAttempts(objectstore.Fail("get", o.info.Key, objectstore.ErrUnavailable, errors.Join(err, cause)), o.failed)
 	}
-	s, info, err := o.b.open(o.ctx, o.info.Key, objectstore.Range{Offset: o.next, Length: o.end - o.next})
+	s, info, err := o.b.openStream(o.ctx, o.info.Key, objectstore.Range{Offset: o.next, Length: o.end - o.next})
 	if err != nil {
 		return err
 	}
@@ -136,7 +136,7 @@ func (o *body) resume(err error) error {
 		err := objectstore.Fail("get", o.info.Key, objectstore.ErrCorrupt, errors.New("the object was replaced during the read"))
 		return errors.Join(err, s.close())
 	}
-	o.stream, o.left = s, o.b.cfg.Silence+o.b.transfer(o.end-o.next)
+	o.stream, o.left = s, o.b.cfg.IdleTimeout+o.b.transferTimeout(o.end-o.next)
 	return nil
 }
 

@@ -99,7 +99,7 @@ func (w world) read(b objectstore.Bucket, key string, r objectstore.Range) ([]by
 
 func (w world) settles(key string) {
 	w.Helper()
-	_, err := objectstore.Settle(w.Context(), w.b, key, objectstore.WantContent(whole))
+	_, err := objectstore.Verify(w.Context(), w.b, key, objectstore.WantContent(whole))
 	w.ok(err)
 }
 
@@ -151,7 +151,7 @@ func (w world) every(do func(op string, call func(ctx context.Context) error)) {
 }
 
 // Persistent throttling is returned as ErrThrottled.
-func TestBurst(t *testing.T) {
+func TestThrottlingBurstIsRetried(t *testing.T) {
 	for fault, want := range map[memstore.FaultKind]error{memstore.Throttle503: objectstore.ErrThrottled, memstore.Internal500: objectstore.ErrUnavailable} {
 		in(t, memstore.Config{}, func(w world) {
 			w.every(func(op string, call func(context.Context) error) {
@@ -212,7 +212,7 @@ func (w world) completeOne(ctx context.Context) error {
 	return err
 }
 
-func TestHang(t *testing.T) {
+func TestHungRequestTimesOut(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		w.mem.Inject(memstore.Fault{Kind: memstore.HangBefore})
 		w.every2(func(op string, call func(context.Context) error) {
@@ -266,7 +266,7 @@ func TestHangAfterHeaders(t *testing.T) {
 }
 
 // A body below MinRate fails even if it never stops.
-func TestSlow(t *testing.T) {
+func TestSlowBodyTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := retry.Wrap(trickle{}, retry.Config{})
 		rc, _, err := b.Get(t.Context(), "o", objectstore.Whole)
@@ -307,7 +307,7 @@ func (d drop) Read(p []byte) (int, error) {
 
 func (drop) Close() error { return nil }
 
-func TestSlowPut(t *testing.T) {
+func TestPutMustKeepMinimumRate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := objectstore.ContentOf(objecttest.Bytes(100 << 20)) // 400 s at the lowest rate, and a minute
 		b := retry.Wrap(slow{step: 10 << 20, every: 40 * time.Second}, retry.Config{})
@@ -404,7 +404,7 @@ func TestLostReply(t *testing.T) {
 	})
 }
 
-func TestTwice(t *testing.T) {
+func TestDuplicateCompleteSucceeds(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		for _, key := range []string{"raw", "u"} {
 			up, err := w.mem.StartUpload(w.Context(), key, objectstore.PutOptions{})
@@ -434,7 +434,7 @@ func TestTwice(t *testing.T) {
 	})
 }
 
-func TestShortBody(t *testing.T) {
+func TestTruncatedBodyIsResumed(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		w.seed("o")
 		w.mem.Inject(memstore.Fault{Kind: memstore.ShortBody})
@@ -458,7 +458,7 @@ func TestShortBody(t *testing.T) {
 	})
 }
 
-func TestReplaced(t *testing.T) {
+func TestResumeRejectsReplacedObject(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		w.seed("o")
 		w.mem.Inject(memstore.Fault{Kind: memstore.ShortBody, Times: 1})
@@ -473,7 +473,7 @@ func TestReplaced(t *testing.T) {
 }
 
 // Detection requires a whole-object checksum.
-func TestWrongBody(t *testing.T) {
+func TestCorruptBodyIsDetected(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		w.seed("o")
 		w.mem.Inject(memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Get})
@@ -519,7 +519,7 @@ func TestStaleList(t *testing.T) {
 		w.seed("old")
 		w.mem.Inject(memstore.Fault{Kind: memstore.StaleList, Op: memstore.List})
 		w.ok(w.put("new", objectstore.PutOptions{}))
-		w.ok(objectstore.Erase(w.Context(), w.b, []string{"old"})[0])
+		w.ok(objectstore.DeleteAndVerify(w.Context(), w.b, []string{"old"})[0])
 		page, err := w.b.List(w.Context(), "", "", 0)
 		w.ok(err)
 		if len(page.Objects) != 1 || page.Objects[0].Key != "old" {
@@ -532,7 +532,7 @@ func TestStaleList(t *testing.T) {
 	})
 }
 
-func TestDelayed(t *testing.T) {
+func TestDelayedVisibilityIsInconclusive(t *testing.T) {
 	for _, none := range []bool{false, true} {
 		in(t, memstore.Config{NoChecksums: none}, func(w world) {
 			w.mem.Inject(memstore.Fault{Kind: memstore.Delayed, Op: memstore.Put})
@@ -556,7 +556,7 @@ func TestDelete(t *testing.T) {
 		}
 		w.mem.Inject(memstore.Fault{Kind: memstore.DeleteNothing})
 		w.ok(errors.Join(w.b.Delete(w.Context(), keys)...)) // believed
-		for i, err := range objectstore.Erase(w.Context(), w.b, keys) {
+		for i, err := range objectstore.DeleteAndVerify(w.Context(), w.b, keys) {
 			w.is(keys[i], err, objectstore.ErrStillThere)
 		}
 		w.healed(2)
@@ -579,7 +579,7 @@ func TestDelete(t *testing.T) {
 	})
 }
 
-func TestConditions(t *testing.T) {
+func TestRetries409ButNot412(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		w.mem.Inject(memstore.Fault{Kind: memstore.Conflict409, Op: memstore.Put, Times: 2})
 		w.ok(w.put("o", create))
@@ -605,7 +605,7 @@ func TestConditions(t *testing.T) {
 }
 
 // A large skew is rejected with its own code. A small one only affects timestamps.
-func TestClock(t *testing.T) {
+func TestClockSkewIsReported(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		for _, skew := range []time.Duration{-time.Hour, 365 * 24 * time.Hour} {
 			w.mem.SetSkew(skew)
@@ -648,7 +648,7 @@ func TestExpiredDelete(t *testing.T) {
 }
 
 // Permanently expired credentials fail without losing uploaded parts.
-func TestExpired(t *testing.T) {
+func TestExpiredCredentialsAreRetriedOnce(t *testing.T) {
 	in(t, memstore.Config{}, func(w world) {
 		up, err := w.b.StartUpload(w.Context(), "u", objectstore.PutOptions{})
 		w.ok(err)
@@ -683,7 +683,7 @@ func TestExpired(t *testing.T) {
 }
 
 // This covers attempts, backoff, the queue and bodies.
-func TestCallerLeaves(t *testing.T) {
+func TestCancellationEndsCalls(t *testing.T) {
 	for name, fault := range map[string]memstore.Fault{"attempt": {Kind: memstore.HangBefore}, "pause": {Kind: memstore.Throttle503}} {
 		in(t, memstore.Config{}, func(w world) {
 			w.mem.Inject(fault)
@@ -731,7 +731,7 @@ func TestIdleReader(t *testing.T) {
 	})
 }
 
-func TestLimit(t *testing.T) {
+func TestConcurrencyAdaptsToThrottling(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mem := memstore.New(memstore.Config{Latency: 50 * time.Millisecond})
 		g := &gauge{Bucket: mem, lowest: 16}

@@ -10,18 +10,18 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// cutEvery makes a burst of throttling count as one event.
-const cutEvery = time.Second
+// minDecreaseInterval makes a burst of throttling count as one event.
+const minDecreaseInterval = time.Second
 
 // limiter lets a changing number of requests run: additive increase, multiplicative decrease.
 type limiter struct {
-	mu      sync.Mutex
-	limit   float64 // 1..max
-	max     float64
-	running int
-	waiting list.List // of chan struct{}, closed when its turn came
-	cut     time.Time
-	stats   Stats
+	mu           sync.Mutex
+	limit        float64 // 1..max
+	max          float64
+	running      int
+	waiting      list.List // of chan struct{}, closed when its turn came
+	lastDecrease time.Time
+	stats        Stats
 }
 
 func newLimiter(highest int) *limiter {
@@ -53,7 +53,7 @@ func (l *limiter) acquire(ctx context.Context) error {
 	select {
 	case <-turn: // came in the same moment: give it back
 		l.running--
-		l.wake()
+		l.admitWaiters()
 	default:
 		l.waiting.Remove(e)
 	}
@@ -65,19 +65,19 @@ func (l *limiter) release(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.running--
-	l.learn(err)
-	l.wake()
+	l.adjustLimit(err)
+	l.admitWaiters()
 }
 
-// died accounts for a body that failed after its slot was released.
-func (l *limiter) died(err error) {
+// recordStreamError accounts for a body that failed after its slot was released.
+func (l *limiter) recordStreamError(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.learn(err)
+	l.adjustLimit(err)
 }
 
-// learn updates the limit and statistics for one result. Called with mu held.
-func (l *limiter) learn(err error) {
+// adjustLimit updates the limit and statistics for one result. Called with mu held.
+func (l *limiter) adjustLimit(err error) {
 	if errors.Is(err, ErrStalled) {
 		l.stats.Stalled++
 	}
@@ -85,18 +85,18 @@ func (l *limiter) learn(err error) {
 		l.stats.Failed++
 	}
 	// A bare 503 is not ErrThrottled, because the request may have taken effect, but it still lowers the limit.
-	if errors.Is(err, objectstore.ErrThrottled) || status(err) == 503 {
+	if errors.Is(err, objectstore.ErrThrottled) || statusOf(err) == 503 {
 		l.stats.Throttled++
-		if now := time.Now(); now.Sub(l.cut) >= cutEvery {
-			l.cut, l.limit = now, max(1, l.limit/2)
+		if now := time.Now(); now.Sub(l.lastDecrease) >= minDecreaseInterval {
+			l.lastDecrease, l.limit = now, max(1, l.limit/2)
 		}
 	} else if !objectstore.Unknown(err) { // any definite response indicates a healthy store
 		l.limit = min(l.max, l.limit+1/l.limit)
 	}
 }
 
-// wake grants free slots in FIFO order. Called with mu held.
-func (l *limiter) wake() {
+// admitWaiters grants free slots in FIFO order. Called with mu held.
+func (l *limiter) admitWaiters() {
 	for l.running < int(l.limit) && l.waiting.Len() > 0 {
 		turn, _ := l.waiting.Remove(l.waiting.Front()).(chan struct{})
 		l.running++

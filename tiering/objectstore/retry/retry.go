@@ -30,8 +30,8 @@ type Config struct {
 	Attempts int
 	// FirstPause and MaxPause bound the exponential backoff. Each delay is jittered to 50-100%. Defaults 100 ms and 10 s.
 	FirstPause, MaxPause time.Duration
-	// Silence limits the time without progress. Default 60 s. Completing an upload may take five times as long.
-	Silence time.Duration
+	// IdleTimeout limits the time without progress. Default 60 s. Completing an upload may take five times as long.
+	IdleTimeout time.Duration
 	// MinRate is the minimum transfer rate in bytes per second. Default 256 KiB/s.
 	MinRate int64
 	// MaxConcurrent is the initial and maximum concurrency limit. Default 64.
@@ -41,7 +41,7 @@ type Config struct {
 func (c Config) withDefaults() Config {
 	c.Attempts = cmp.Or(c.Attempts, 5)
 	c.FirstPause, c.MaxPause = cmp.Or(c.FirstPause, 100*time.Millisecond), cmp.Or(c.MaxPause, 10*time.Second)
-	c.Silence = cmp.Or(c.Silence, time.Minute)
+	c.IdleTimeout = cmp.Or(c.IdleTimeout, time.Minute)
 	c.MinRate = cmp.Or(c.MinRate, 256<<10)
 	c.MaxConcurrent = cmp.Or(c.MaxConcurrent, 64)
 	return c
@@ -52,10 +52,10 @@ const completeFactor = 5
 
 // Bucket is the wrapped bucket.
 type Bucket struct {
-	inner objectstore.Bucket
-	cfg   Config
-	limit *limiter
-	seen  func(op string, err error, took time.Duration) // see Watch
+	inner   objectstore.Bucket
+	cfg     Config
+	limit   *limiter
+	observe func(op string, err error, took time.Duration) // see Watch
 }
 
 var _ objectstore.Bucket = (*Bucket)(nil)
@@ -75,7 +75,7 @@ func (b *Bucket) Close() error {
 }
 
 // Watch registers a callback that runs after each request, or at the first byte of a GET. Call it before using the bucket. The callback must not block.
-func (b *Bucket) Watch(seen func(op string, err error, took time.Duration)) { b.seen = seen }
+func (b *Bucket) Watch(seen func(op string, err error, took time.Duration)) { b.observe = seen }
 
 // Stats is a snapshot for telemetry.
 type Stats struct {
@@ -89,36 +89,36 @@ func (b *Bucket) Stats() Stats { return b.limit.snapshot() }
 
 // call is the retry state of one operation.
 type call struct {
-	op, key string
-	silence time.Duration
-	size    int64 // bytes that an attempt moves
+	op, key     string
+	idleTimeout time.Duration
+	size        int64 // bytes that an attempt moves
 
-	anew bool // a 409 is final, because the caller must start a new upload
+	failOnConflict bool // a 409 is final, because the caller must start a new upload
 
-	failed  int
-	unknown bool // an attempt failed and may have been carried out
-	renewed bool // for expired credentials or corruption in transit
+	failed      int
+	unknown     bool // an attempt failed and may have been carried out
+	retriedOnce bool // for expired credentials or corruption in transit
 }
 
-// do runs attempt until it succeeds, fails definitely or runs out of attempts.
-func (b *Bucket) do(ctx context.Context, c call, attempt func(ctx context.Context, moved func()) error) error {
+// doWithRetry runs attempt until it succeeds, fails definitely or runs out of attempts.
+func (b *Bucket) doWithRetry(ctx context.Context, c call, attempt func(ctx context.Context, moved func()) error) error {
 	pauses := b.pauses()
 	for {
-		err := b.once(ctx, c, attempt)
+		err := b.attemptOnce(ctx, c, attempt)
 		if err == nil {
 			return nil
 		}
 		c.failed++
 		if errors.Is(err, objectstore.ErrExists) && c.unknown {
-			err = objectstore.Fail(c.op, c.key, objectstore.ErrUnavailable, fmt.Errorf("an earlier attempt may have created the existing object: %w", errExists(err)))
-			return counted(err, c.failed)
+			err = objectstore.Fail(c.op, c.key, objectstore.ErrUnavailable, fmt.Errorf("an earlier attempt may have created the existing object: %w", withoutKind(err)))
+			return withAttempts(err, c.failed)
 		}
-		if ctx.Err() != nil || c.failed == b.cfg.Attempts || !c.again(err) {
-			return counted(err, c.failed)
+		if ctx.Err() != nil || c.failed == b.cfg.Attempts || !c.shouldRetry(err) {
+			return withAttempts(err, c.failed)
 		}
-		c.unknown = c.unknown || objectstore.Unknown(err) && status(err) != 409 // a 409 says that another request is being carried out, not this one
+		c.unknown = c.unknown || objectstore.Unknown(err) && statusOf(err) != 409 // a 409 says that another request is being carried out, not this one
 		if cause := pause.For(ctx, pauses.Next()); cause != nil {
-			return counted(objectstore.Fail(c.op, c.key, kind(err), errors.Join(err, cause)), c.failed)
+			return withAttempts(objectstore.Fail(c.op, c.key, kindOf(err), errors.Join(err, cause)), c.failed)
 		}
 	}
 }
@@ -128,48 +128,48 @@ func (b *Bucket) pauses() pause.Backoff {
 	return pause.Backoff{First: b.cfg.FirstPause, Most: b.cfg.MaxPause}
 }
 
-// errExists keeps only err's message, so that the result does not match ErrExists.
-func errExists(err error) error { return errors.New(err.Error()) }
+// withoutKind keeps only err's message, so that the result does not match ErrExists.
+func withoutKind(err error) error { return errors.New(err.Error()) }
 
-// once is one attempt with its deadlines, under the limit.
-func (b *Bucket) once(ctx context.Context, c call, attempt func(ctx context.Context, moved func()) error) error {
+// attemptOnce is one attempt with its deadlines, under the limit.
+func (b *Bucket) attemptOnce(ctx context.Context, c call, attempt func(ctx context.Context, moved func()) error) error {
 	if err := b.limit.acquire(ctx); err != nil {
 		return objectstore.Fail(c.op, c.key, objectstore.ErrUnavailable, err)
 	}
-	w := watch(ctx, c.silence, c.silence+b.transfer(c.size))
+	w := newWatchdog(ctx, c.idleTimeout, c.idleTimeout+b.transferTimeout(c.size))
 	began := time.Now()
-	err := attempt(w.ctx, w.moved)
+	err := attempt(w.ctx, w.noteProgress)
 	w.stop()
-	if b.seen != nil {
-		b.seen(c.op, err, time.Since(began))
+	if b.observe != nil {
+		b.observe(c.op, err, time.Since(began))
 	}
 	b.limit.release(err)
 	return err
 }
 
-// transfer returns the time that size bytes take at MinRate.
-func (b *Bucket) transfer(size int64) time.Duration {
+// transferTimeout returns the time that size bytes take at MinRate.
+func (b *Bucket) transferTimeout(size int64) time.Duration {
 	return time.Duration(float64(size) / float64(b.cfg.MinRate) * float64(time.Second))
 }
 
-// again reports whether an error is worth another attempt.
-func (c *call) again(err error) bool {
-	if c.anew && status(err) == 409 {
+// shouldRetry reports whether an error is worth another attempt.
+func (c *call) shouldRetry(err error) bool {
+	if c.failOnConflict && statusOf(err) == 409 {
 		return false
 	}
 	if errors.Is(err, objectstore.ErrThrottled) || errors.Is(err, objectstore.ErrUnavailable) {
 		return true
 	}
 	var e *objectstore.Error
-	if !errors.As(err, &e) || c.renewed {
+	if !errors.As(err, &e) || c.retriedOnce {
 		return false
 	}
 	// A checksum error from the store, not from the content, means corruption in transit.
-	c.renewed = e.Code == objectstore.CodeExpiredToken || errors.Is(err, objectstore.ErrCorrupt) && e.Status != 0
-	return c.renewed
+	c.retriedOnce = e.Code == objectstore.CodeExpiredToken || errors.Is(err, objectstore.ErrCorrupt) && e.Status != 0
+	return c.retriedOnce
 }
 
-func status(err error) int {
+func statusOf(err error) int {
 	var e *objectstore.Error
 	if errors.As(err, &e) {
 		return e.Status
@@ -177,7 +177,7 @@ func status(err error) int {
 	return 0
 }
 
-func kind(err error) error {
+func kindOf(err error) error {
 	var e *objectstore.Error
 	if errors.As(err, &e) {
 		return e.Kind
@@ -185,8 +185,8 @@ func kind(err error) error {
 	return objectstore.ErrUnavailable
 }
 
-// counted records the number of attempts in err.
-func counted(err error, attempts int) error {
+// withAttempts records the number of attempts in err.
+func withAttempts(err error, attempts int) error {
 	if e, ok := err.(*objectstore.Error); ok && attempts > 1 {
 		c := *e
 		c.Attempts = attempts
@@ -197,8 +197,8 @@ func counted(err error, attempts int) error {
 
 // Put implements objectstore.Bucket.
 func (b *Bucket) Put(ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions) (info objectstore.Info, err error) {
-	err = b.do(ctx, call{op: "put", key: key, silence: b.cfg.Silence, size: c.Size}, func(ctx context.Context, moved func()) (err error) {
-		info, err = b.inner.Put(ctx, key, watched(c, moved), opts)
+	err = b.doWithRetry(ctx, call{op: "put", key: key, idleTimeout: b.cfg.IdleTimeout, size: c.Size}, func(ctx context.Context, moved func()) (err error) {
+		info, err = b.inner.Put(ctx, key, withProgress(c, moved), opts)
 		return err
 	})
 	return info, err
@@ -206,7 +206,7 @@ func (b *Bucket) Put(ctx context.Context, key string, c objectstore.Content, opt
 
 // Head implements objectstore.Bucket.
 func (b *Bucket) Head(ctx context.Context, key string) (info objectstore.Info, err error) {
-	err = b.do(ctx, call{op: "head", key: key, silence: b.cfg.Silence}, func(ctx context.Context, _ func()) (err error) {
+	err = b.doWithRetry(ctx, call{op: "head", key: key, idleTimeout: b.cfg.IdleTimeout}, func(ctx context.Context, _ func()) (err error) {
 		info, err = b.inner.Head(ctx, key)
 		return err
 	})
@@ -215,7 +215,7 @@ func (b *Bucket) Head(ctx context.Context, key string) (info objectstore.Info, e
 
 // List implements objectstore.Bucket.
 func (b *Bucket) List(ctx context.Context, prefix, after string, limit int) (page objectstore.Page, err error) {
-	err = b.do(ctx, call{op: "list", key: prefix, silence: b.cfg.Silence}, func(ctx context.Context, _ func()) (err error) {
+	err = b.doWithRetry(ctx, call{op: "list", key: prefix, idleTimeout: b.cfg.IdleTimeout}, func(ctx context.Context, _ func()) (err error) {
 		page, err = b.inner.List(ctx, prefix, after, limit)
 		return err
 	})
@@ -229,8 +229,8 @@ func (b *Bucket) Delete(ctx context.Context, keys []string) []error {
 	for i := range left {
 		left[i] = i
 	}
-	c := call{op: "delete", silence: b.cfg.Silence}
-	_ = b.do(ctx, c, func(ctx context.Context, _ func()) error { // results are in errs
+	c := call{op: "delete", idleTimeout: b.cfg.IdleTimeout}
+	_ = b.doWithRetry(ctx, c, func(ctx context.Context, _ func()) error { // results are in errs
 		batch := make([]string, len(left))
 		for i, k := range left {
 			batch[i] = keys[k]
@@ -238,16 +238,16 @@ func (b *Bucket) Delete(ctx context.Context, keys []string) []error {
 		c.failed++
 		var worst error
 		var again []int
-		before, renewed := c.renewed, false
+		before, renewed := c.retriedOnce, false
 		for i, err := range b.inner.Delete(ctx, batch) {
-			errs[left[i]] = counted(err, c.failed)
-			c.renewed = before // the single retry applies to every key of the request
-			if err != nil && c.again(err) {
+			errs[left[i]] = withAttempts(err, c.failed)
+			c.retriedOnce = before // the single retry applies to every key of the request
+			if err != nil && c.shouldRetry(err) {
 				again, worst = append(again, left[i]), err
 			}
-			renewed = renewed || c.renewed
+			renewed = renewed || c.retriedOnce
 		}
-		c.renewed = before || renewed
+		c.retriedOnce = before || renewed
 		left = again
 		return worst
 	})
@@ -261,7 +261,7 @@ func (b *Bucket) Delete(ctx context.Context, keys []string) []error {
 
 // ListUploads implements objectstore.Bucket.
 func (b *Bucket) ListUploads(ctx context.Context, prefix, after string, limit int) (page objectstore.UploadPage, err error) {
-	err = b.do(ctx, call{op: "list uploads", key: prefix, silence: b.cfg.Silence}, func(ctx context.Context, _ func()) (err error) {
+	err = b.doWithRetry(ctx, call{op: "list uploads", key: prefix, idleTimeout: b.cfg.IdleTimeout}, func(ctx context.Context, _ func()) (err error) {
 		page, err = b.inner.ListUploads(ctx, prefix, after, limit)
 		return err
 	})
@@ -270,7 +270,7 @@ func (b *Bucket) ListUploads(ctx context.Context, prefix, after string, limit in
 
 // Rules implements objectstore.Prober.
 func (b *Bucket) Rules(ctx context.Context, prefix string) (r objectstore.Rules, err error) {
-	err = b.do(ctx, call{op: "rules", key: prefix, silence: b.cfg.Silence}, func(ctx context.Context, _ func()) (err error) {
+	err = b.doWithRetry(ctx, call{op: "rules", key: prefix, idleTimeout: b.cfg.IdleTimeout}, func(ctx context.Context, _ func()) (err error) {
 		r, err = objectstore.RulesOf(ctx, b.inner, prefix)
 		return err
 	})
@@ -280,7 +280,7 @@ func (b *Bucket) Rules(ctx context.Context, prefix string) (r objectstore.Rules,
 // PutDamaged implements objectstore.Prober.
 func (b *Bucket) PutDamaged(ctx context.Context, key string) error {
 	var refused error
-	err := b.do(ctx, call{op: "put", key: key, silence: b.cfg.Silence}, func(ctx context.Context, _ func()) error {
+	err := b.doWithRetry(ctx, call{op: "put", key: key, idleTimeout: b.cfg.IdleTimeout}, func(ctx context.Context, _ func()) error {
 		err := objectstore.PutDamaged(ctx, b.inner, key)
 		if errors.Is(err, objectstore.ErrCorrupt) { // the expected result, so do not retry
 			refused, err = err, nil

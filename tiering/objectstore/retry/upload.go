@@ -10,7 +10,7 @@ import (
 // StartUpload implements objectstore.Bucket. Each lost response may leave an orphaned upload.
 func (b *Bucket) StartUpload(ctx context.Context, key string, opts objectstore.PutOptions) (objectstore.Upload, error) {
 	var up objectstore.Upload
-	err := b.do(ctx, call{op: "start upload", key: key, silence: b.cfg.Silence}, func(ctx context.Context, _ func()) (err error) {
+	err := b.doWithRetry(ctx, call{op: "start upload", key: key, idleTimeout: b.cfg.IdleTimeout}, func(ctx context.Context, _ func()) (err error) {
 		up, err = b.inner.StartUpload(ctx, key, opts)
 		return err
 	})
@@ -38,8 +38,8 @@ func (u *upload) ID() string { return u.inner.ID() }
 
 // PutPart implements objectstore.Upload.
 func (u *upload) PutPart(ctx context.Context, number int, c objectstore.Content) (part objectstore.Part, err error) {
-	err = u.b.do(ctx, call{op: "put part", key: u.Key(), silence: u.b.cfg.Silence, size: c.Size}, func(ctx context.Context, moved func()) (err error) {
-		part, err = u.inner.PutPart(ctx, number, watched(c, moved))
+	err = u.b.doWithRetry(ctx, call{op: "put part", key: u.Key(), idleTimeout: u.b.cfg.IdleTimeout, size: c.Size}, func(ctx context.Context, moved func()) (err error) {
+		part, err = u.inner.PutPart(ctx, number, withProgress(c, moved))
 		return err
 	})
 	return part, err
@@ -47,7 +47,7 @@ func (u *upload) PutPart(ctx context.Context, number int, c objectstore.Content)
 
 // Parts implements objectstore.Upload.
 func (u *upload) Parts(ctx context.Context) (parts []objectstore.Part, err error) {
-	err = u.b.do(ctx, call{op: "list parts", key: u.Key(), silence: u.b.cfg.Silence}, func(ctx context.Context, _ func()) (err error) {
+	err = u.b.doWithRetry(ctx, call{op: "list parts", key: u.Key(), idleTimeout: u.b.cfg.IdleTimeout}, func(ctx context.Context, _ func()) (err error) {
 		parts, err = u.inner.Parts(ctx)
 		return err
 	})
@@ -60,7 +60,7 @@ func (u *upload) Complete(ctx context.Context, parts []objectstore.Part, opts ob
 	for _, p := range parts {
 		size += p.Size
 	}
-	err = u.b.do(ctx, call{op: "complete", key: u.Key(), silence: completeFactor * u.b.cfg.Silence, size: size, anew: true}, func(ctx context.Context, _ func()) (err error) {
+	err = u.b.doWithRetry(ctx, call{op: "complete", key: u.Key(), idleTimeout: completeFactor * u.b.cfg.IdleTimeout, size: size, failOnConflict: true}, func(ctx context.Context, _ func()) (err error) {
 		info, err = u.inner.Complete(ctx, parts, opts)
 		return err
 	})
@@ -71,7 +71,7 @@ func (u *upload) Complete(ctx context.Context, parts []objectstore.Part, opts ob
 	if werr != nil { // nothing to compare with
 		return objectstore.Info{}, err
 	}
-	switch info, serr := objectstore.Settle(ctx, u.b, u.Key(), want); {
+	switch info, serr := objectstore.Verify(ctx, u.b, u.Key(), want); {
 	case serr == nil:
 		return info, nil
 	case objectstore.Unknown(serr):
@@ -82,7 +82,7 @@ func (u *upload) Complete(ctx context.Context, parts []objectstore.Part, opts ob
 
 // Abort implements objectstore.Upload.
 func (u *upload) Abort(ctx context.Context) error {
-	return u.b.do(ctx, call{op: "abort", key: u.Key(), silence: u.b.cfg.Silence}, func(ctx context.Context, _ func()) error {
+	return u.b.doWithRetry(ctx, call{op: "abort", key: u.Key(), idleTimeout: u.b.cfg.IdleTimeout}, func(ctx context.Context, _ func()) error {
 		return u.inner.Abort(ctx)
 	})
 }

@@ -93,14 +93,14 @@ func Code(code string) string {
 	return code
 }
 
-// Answer describes the response to a failed request. The zero value means that there was none.
-type Answer struct {
+// Response describes the response to a failed request. The zero value means that there was none.
+type Response struct {
 	Status                   int
 	Code, Message, RequestID string
 }
 
 // Fail converts a client library's error to an *objectstore.Error, using read to extract the response.
-func Fail(ctx context.Context, op, key string, err error, read func(error) Answer) error {
+func Fail(ctx context.Context, op, key string, err error, read func(error) Response) error {
 	if err == nil {
 		return nil
 	}
@@ -113,13 +113,13 @@ func Fail(ctx context.Context, op, key string, err error, read func(error) Answe
 	a := read(err)
 	code := Code(a.Code)
 	if a.Status != 0 || code != "" {
-		err = Said(code, a.Message)
+		err = MessageError(code, a.Message)
 	}
 	return &objectstore.Error{Op: op, Key: key, Kind: Kind(a.Status, code), Status: a.Status, Code: code, RequestID: a.RequestID, Err: err}
 }
 
-// HeadFault determines why a HEAD failed by repeating it as a one-byte GET. HEAD responses have no error body, so a 404 could mean the object, the bucket or a proxy, and a 403 the credentials or the clock. Codes that a library infers are ignored.
-func HeadFault(key string, err error, get func() (io.Closer, error)) error {
+// ExplainHeadError determines why a HEAD failed by repeating it as a one-byte GET. HEAD responses have no error body, so a 404 could mean the object, the bucket or a proxy, and a 403 the credentials or the clock. Codes that a library infers are ignored.
+func ExplainHeadError(key string, err error, get func() (io.Closer, error)) error {
 	if e, ok := errors.AsType[*objectstore.Error](err); !ok || e.Status < 400 || e.Status >= 500 {
 		return err
 	}
@@ -134,8 +134,8 @@ func HeadFault(key string, err error, get func() (io.Closer, error)) error {
 	return err
 }
 
-// Said returns the store's message as an error, with advice for archived objects, or nil if there is none.
-func Said(code, message string) error {
+// MessageError returns the store's message as an error, with advice for archived objects, or nil if there is none.
+func MessageError(code, message string) error {
 	switch {
 	case code == objectstore.CodeArchived:
 		return fmt.Errorf("the object is archived: restore it (S3: RestoreObject), copy it over itself with an instant-retrieval storage class, "+
@@ -173,12 +173,12 @@ func ContentRange(key string, r objectstore.Range, said string) (size, n int64, 
 	return size, n, nil
 }
 
-// maxAnswer limits responses other than objects. A page of 1,000 maximum-length keys is about 2 MiB.
-const maxAnswer = 16 << 20
+// maxResponseBytes limits responses other than objects. A page of 1,000 maximum-length keys is about 2 MiB.
+const maxResponseBytes = 16 << 20
 
-// Bound caps the body of a response that the client buffers.
-func Bound(resp *http.Response) {
-	resp.Body = http.MaxBytesReader(nil, resp.Body, maxAnswer)
+// LimitBody caps the body of a response that the client buffers.
+func LimitBody(resp *http.Response) {
+	resp.Body = http.MaxBytesReader(nil, resp.Body, maxResponseBytes)
 }
 
 // Stream wraps an HTTP body to return the context's cause after cancellation.

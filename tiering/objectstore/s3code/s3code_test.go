@@ -48,7 +48,7 @@ func TestKind(t *testing.T) {
 	}
 }
 
-func TestAbsenceHasWords(t *testing.T) {
+func TestNotFoundRequiresErrorCode(t *testing.T) {
 	for status := range 600 {
 		for _, code := range []string{"", "NotFound", "NoSuchThing", "404 Not Found", "nosuchkey"} {
 			if errors.Is(s3code.Kind(status, code), objectstore.ErrNotFound) {

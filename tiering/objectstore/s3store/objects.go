@@ -19,15 +19,15 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/s3code"
 )
 
-// deletesAtOnce limits parallel single deletes when batch deletes are not used.
-const deletesAtOnce = 8
+// deleteConcurrency limits parallel single deletes when batch deletes are not used.
+const deleteConcurrency = 8
 
 func unsignedPayload(o *s3.Options) {
 	o.APIOptions = append(o.APIOptions, v4.SwapComputePayloadSHA256ForUnsignedPayloadMiddleware)
 }
 
-// proofs returns the CRC32C or MD5 header value for c.
-func (s *Store) proofs(ctx context.Context, c objectstore.Content) (crc, sum *string, err error) {
+// checksumHeaders returns the CRC32C or MD5 header value for c.
+func (s *Store) checksumHeaders(ctx context.Context, c objectstore.Content) (crc, sum *string, err error) {
 	switch s.cfg.Checksums {
 	case CRC32C:
 		return aws.String(objectstore.FullSum(c.CRC32C).String()), nil, nil
@@ -39,8 +39,8 @@ func (s *Store) proofs(ctx context.Context, c objectstore.Content) (crc, sum *st
 	return nil, nil, nil
 }
 
-// class returns a put's storage class. It is validated only for AWS, because other stores may use the names differently.
-func (s *Store) class(op, key string, opts objectstore.PutOptions) (types.StorageClass, error) {
+// storageClass returns a put's storage class. It is validated only for AWS, because other stores may use the names differently.
+func (s *Store) storageClass(op, key string, opts objectstore.PutOptions) (types.StorageClass, error) {
 	class := cmp.Or(opts.StorageClass, s.cfg.StorageClass)
 	if s.cfg.Endpoint != "" {
 		return types.StorageClass(class), nil
@@ -48,7 +48,7 @@ func (s *Store) class(op, key string, opts objectstore.PutOptions) (types.Storag
 	return types.StorageClass(class), s3code.CheckClass(op, key, class)
 }
 
-func star(ifAbsent bool) *string {
+func ifNoneMatch(ifAbsent bool) *string {
 	if ifAbsent {
 		return aws.String("*")
 	}
@@ -67,29 +67,29 @@ func (s *Store) Put(ctx context.Context, key string, c objectstore.Content, opts
 	if err := objectstore.CheckPut(key, c); err != nil {
 		return objectstore.Info{}, err
 	}
-	class, err := s.class("put", key, opts)
+	class, err := s.storageClass("put", key, opts)
 	if err != nil {
 		return objectstore.Info{}, err
 	}
 	body := objectstore.NewSender(c)
-	crc, md5sum, err := s.proofs(ctx, c)
+	crc, md5sum, err := s.checksumHeaders(ctx, c)
 	if err != nil {
-		return objectstore.Info{}, blame(ctx, "put", key, err)
+		return objectstore.Info{}, contentError(ctx, "put", key, err)
 	}
 	out, err := s.client.PutObject(ctx, &s3.PutObjectInput{
 		Bucket: &s.cfg.Bucket, Key: &key, Body: body, ContentLength: &c.Size, ContentType: aws.String("application/octet-stream"),
-		ChecksumCRC32C: crc, ContentMD5: md5sum, IfNoneMatch: star(opts.IfAbsent), StorageClass: class,
+		ChecksumCRC32C: crc, ContentMD5: md5sum, IfNoneMatch: ifNoneMatch(opts.IfAbsent), StorageClass: class,
 		ServerSideEncryption: types.ServerSideEncryption(s.cfg.SSE), SSEKMSKeyId: optional(s.cfg.KMSKey),
 	}, s.unsigned...)
 	if err != nil {
-		return objectstore.Info{}, body.Blame("put", key, s.fail(ctx, "put", key, err))
+		return objectstore.Info{}, body.AttributeError("put", key, s.mapError(ctx, "put", key, err))
 	}
-	info := objectstore.Info{Key: key, Size: c.Size, ETag: aws.ToString(out.ETag), Sum: sum(out.ChecksumCRC32C, out.ChecksumType)}
+	info := objectstore.Info{Key: key, Size: c.Size, ETag: aws.ToString(out.ETag), Sum: parseChecksum(out.ChecksumCRC32C, out.ChecksumType)}
 	return s.confirm(ctx, "put", objectstore.WantContent(c), info)
 }
 
-// blame converts an error from reading the content to an *objectstore.Error.
-func blame(ctx context.Context, op, key string, err error) error {
+// contentError converts an error from reading the content to an *objectstore.Error.
+func contentError(ctx context.Context, op, key string, err error) error {
 	kind := objectstore.ErrInvalid
 	switch {
 	case errors.Is(err, objectstore.ErrCorrupt):
@@ -124,13 +124,13 @@ func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.Re
 	}
 	out, err := s.client.GetObject(ctx, in)
 	if err != nil {
-		return nil, objectstore.Info{}, s.fail(ctx, "get", key, err)
+		return nil, objectstore.Info{}, s.mapError(ctx, "get", key, err)
 	}
 	info := objectstore.Info{Key: key, ETag: aws.ToString(out.ETag), Modified: aws.ToTime(out.LastModified)}
 	var n int64
 	if in.Range == nil {
 		n = aws.ToInt64(out.ContentLength)
-		info.Size, info.Sum = n, sum(out.ChecksumCRC32C, out.ChecksumType)
+		info.Size, info.Sum = n, parseChecksum(out.ChecksumCRC32C, out.ChecksumType)
 		if out.ContentLength == nil {
 			err = objectstore.Fail("get", key, objectstore.ErrUnavailable, errors.New("the response has no content length"))
 		}
@@ -150,10 +150,10 @@ func (s *Store) Head(ctx context.Context, key string) (objectstore.Info, error) 
 	}
 	out, err := s.client.HeadObject(ctx, &s3.HeadObjectInput{Bucket: &s.cfg.Bucket, Key: &key, ChecksumMode: types.ChecksumModeEnabled})
 	if err != nil {
-		return objectstore.Info{}, s3code.HeadFault(key, s.fail(ctx, "head", key, err), func() (io.Closer, error) {
+		return objectstore.Info{}, s3code.ExplainHeadError(key, s.mapError(ctx, "head", key, err), func() (io.Closer, error) {
 			out, err := s.client.GetObject(ctx, &s3.GetObjectInput{Bucket: &s.cfg.Bucket, Key: &key, Range: aws.String("bytes=0-0")})
 			if err != nil {
-				return nil, s.fail(ctx, "head", key, err)
+				return nil, s.mapError(ctx, "head", key, err)
 			}
 			return out.Body, nil
 		})
@@ -161,7 +161,7 @@ func (s *Store) Head(ctx context.Context, key string) (objectstore.Info, error) 
 	if out.ContentLength == nil {
 		return objectstore.Info{}, objectstore.Fail("head", key, objectstore.ErrUnavailable, errors.New("the response has no content length"))
 	}
-	return objectstore.Info{Key: key, Size: *out.ContentLength, ETag: aws.ToString(out.ETag), Sum: sum(out.ChecksumCRC32C, out.ChecksumType),
+	return objectstore.Info{Key: key, Size: *out.ContentLength, ETag: aws.ToString(out.ETag), Sum: parseChecksum(out.ChecksumCRC32C, out.ChecksumType),
 		Modified: aws.ToTime(out.LastModified)}, nil
 }
 
@@ -175,7 +175,7 @@ func (s *Store) List(ctx context.Context, prefix, after string, limit int) (obje
 	for {
 		out, err := s.client.ListObjectsV2(ctx, in)
 		if err != nil {
-			return objectstore.Page{}, s.fail(ctx, "list", prefix, err)
+			return objectstore.Page{}, s.mapError(ctx, "list", prefix, err)
 		}
 		page := objectstore.Page{More: aws.ToBool(out.IsTruncated)}
 		for _, o := range out.Contents {
@@ -185,14 +185,14 @@ func (s *Store) List(ctx context.Context, prefix, after string, limit int) (obje
 			return page, nil
 		}
 		if next := aws.ToString(out.NextContinuationToken); next == "" || next == aws.ToString(in.ContinuationToken) {
-			return objectstore.Page{}, objectstore.Fail("list", prefix, objectstore.ErrUnavailable, errNoWayOn)
+			return objectstore.Page{}, objectstore.Fail("list", prefix, objectstore.ErrUnavailable, errPaginationStuck)
 		}
 		in.ContinuationToken = out.NextContinuationToken
 	}
 }
 
-// errNoWayOn means that an empty truncated page has no new continuation token.
-var errNoWayOn = errors.New("the listing is truncated but does not advance")
+// errPaginationStuck means that an empty truncated page has no new continuation token.
+var errPaginationStuck = errors.New("the listing is truncated but does not advance")
 
 // Delete implements objectstore.Bucket.
 func (s *Store) Delete(ctx context.Context, keys []string) []error {
@@ -205,11 +205,11 @@ func (s *Store) Delete(ctx context.Context, keys []string) []error {
 		return errs
 	}
 	var g errgroup.Group
-	g.SetLimit(deletesAtOnce)
+	g.SetLimit(deleteConcurrency)
 	for i, key := range keys {
 		g.Go(func() error {
 			_, err := s.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &s.cfg.Bucket, Key: &key})
-			if err = s.fail(ctx, "delete", key, err); !errors.Is(err, objectstore.ErrNotFound) {
+			if err = s.mapError(ctx, "delete", key, err); !errors.Is(err, objectstore.ErrNotFound) {
 				errs[i] = err
 			}
 			return nil
@@ -245,7 +245,7 @@ func (s *Store) deleteMany(ctx context.Context, keys []string, errs []error) {
 		answer, ok := said[key]
 		switch {
 		case err != nil:
-			errs[i] = s.fail(ctx, "delete", key, err)
+			errs[i] = s.mapError(ctx, "delete", key, err)
 		case !ok:
 			errs[i] = objectstore.Fail("delete", key, objectstore.ErrUnavailable, errors.New("the response omits the key"))
 		default:

@@ -19,26 +19,26 @@ var _ objectstore.Prober = (*Store)(nil)
 func (s *Store) Rules(ctx context.Context, prefix string) (objectstore.Rules, error) {
 	var rules objectstore.Rules
 	life, err := s.client.GetBucketLifecycleConfiguration(ctx, &s3.GetBucketLifecycleConfigurationInput{Bucket: &s.cfg.Bucket})
-	if err = s.fail(ctx, "lifecycle", "", err); err != nil && code(err) != "NoSuchLifecycleConfiguration" {
+	if err = s.mapError(ctx, "lifecycle", "", err); err != nil && errorCode(err) != "NoSuchLifecycleConfiguration" {
 		return rules, err
 	}
 	cleans := false
 	if err == nil {
 		for _, r := range life.Rules {
-			if r.Status == types.ExpirationStatusEnabled && meets(r, prefix) {
-				cleans = note(&rules, r) || cleans
+			if r.Status == types.ExpirationStatusEnabled && ruleAppliesTo(r, prefix) {
+				cleans = addRule(&rules, r) || cleans
 			}
 		}
 	}
 	v, err := s.client.GetBucketVersioning(ctx, &s3.GetBucketVersioningInput{Bucket: &s.cfg.Bucket})
 	if err != nil {
-		return rules, s.fail(ctx, "versioning", "", err)
+		return rules, s.mapError(ctx, "versioning", "", err)
 	}
 	rules.KeepsDeleted = v.Status == types.BucketVersioningStatusEnabled && !cleans
 	return rules, nil
 }
 
-func code(err error) string {
+func errorCode(err error) string {
 	var e *objectstore.Error
 	if errors.As(err, &e) {
 		return e.Code
@@ -46,8 +46,8 @@ func code(err error) string {
 	return ""
 }
 
-// meets reports whether a rule can match keys with the prefix. Tag filters never match, because Malachi sets no tags.
-func meets(r types.LifecycleRule, prefix string) bool {
+// ruleAppliesTo reports whether a rule can match keys with the prefix. Tag filters never match, because Malachi sets no tags.
+func ruleAppliesTo(r types.LifecycleRule, prefix string) bool {
 	of := aws.ToString(r.Prefix) //nolint:staticcheck // old rules have it there
 	if f := r.Filter; f != nil {
 		if f.Tag != nil || f.And != nil && len(f.And.Tags) > 0 {
@@ -61,8 +61,8 @@ func meets(r types.LifecycleRule, prefix string) bool {
 	return strings.HasPrefix(of, prefix) || strings.HasPrefix(prefix, of)
 }
 
-// note adds r's effects to rules, and reports whether it expires noncurrent versions.
-func note(rules *objectstore.Rules, r types.LifecycleRule) (cleans bool) {
+// addRule adds r's effects to rules, and reports whether it expires noncurrent versions.
+func addRule(rules *objectstore.Rules, r types.LifecycleRule) (cleans bool) {
 	name := aws.ToString(r.ID)
 	if name == "" {
 		name = "without a name"
@@ -88,12 +88,12 @@ func (s *Store) PutDamaged(ctx context.Context, key string) error {
 		return err
 	}
 	sent, promised := []byte("what is sent"), []byte("what was meant")
-	crc, md5sum, err := s.proofs(ctx, objectstore.ContentOf(promised))
+	crc, md5sum, err := s.checksumHeaders(ctx, objectstore.ContentOf(promised))
 	if err != nil {
-		return blame(ctx, "put", key, err)
+		return contentError(ctx, "put", key, err)
 	}
 	_, err = s.client.PutObject(ctx, &s3.PutObjectInput{
 		Bucket: &s.cfg.Bucket, Key: &key, Body: bytes.NewReader(sent), ContentLength: aws.Int64(int64(len(sent))), ChecksumCRC32C: crc, ContentMD5: md5sum,
 	}, s.unsigned...)
-	return s.fail(ctx, "put", key, err)
+	return s.mapError(ctx, "put", key, err)
 }

@@ -113,7 +113,7 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 	if cfg.Checksums == "" {
 		cfg.Checksums = CRC32C
 	}
-	client, closeIdle := transport()
+	client, closeIdle := newHTTPClient()
 	opts := []func(*config.LoadOptions) error{config.WithHTTPClient(client), config.WithRetryer(func() aws.Retryer { return aws.NopRetryer{} })}
 	if cfg.Region != "" {
 		opts = append(opts, config.WithRegion(cfg.Region))
@@ -134,8 +134,8 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 	s := &Store{cfg: cfg, creds: ac.Credentials, closeIdle: closeIdle}
 	s.client = s3.NewFromConfig(ac, func(o *s3.Options) {
 		o.UsePathStyle = cfg.PathStyle
-		o.HTTPClient = bounded{o.HTTPClient}
-		o.Credentials = asked{ac.Credentials}
+		o.HTTPClient = limitingClient{o.HTTPClient}
+		o.Credentials = taggingProvider{ac.Credentials}
 		if cfg.Endpoint != "" {
 			o.BaseEndpoint = aws.String(cfg.Endpoint)
 		}
@@ -151,8 +151,8 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 	return s, nil
 }
 
-// transport is an HTTP client for few hosts and large bodies. Connecting has deadlines of its own; the rest is the caller's context.
-func transport() (client *awshttp.BuildableClient, closeIdle func()) {
+// newHTTPClient is an HTTP client for few hosts and large bodies. Connecting has deadlines of its own; the rest is the caller's context.
+func newHTTPClient() (client *awshttp.BuildableClient, closeIdle func()) {
 	var mu sync.Mutex
 	var made []*http.Transport
 	client = awshttp.NewBuildableClient().WithTransportOptions(func(tr *http.Transport) {
@@ -174,28 +174,28 @@ func transport() (client *awshttp.BuildableClient, closeIdle func()) {
 	}
 }
 
-// asked tags credential provider errors, so that they are not mistaken for store responses.
-type asked struct{ aws.CredentialsProvider }
+// taggingProvider tags credential provider errors, so that they are not mistaken for store responses.
+type taggingProvider struct{ aws.CredentialsProvider }
 
-type noCredentials struct{ error }
+type credentialsError struct{ error }
 
-func (e noCredentials) Unwrap() error { return e.error }
+func (e credentialsError) Unwrap() error { return e.error }
 
-func (a asked) Retrieve(ctx context.Context) (aws.Credentials, error) {
+func (a taggingProvider) Retrieve(ctx context.Context) (aws.Credentials, error) {
 	c, err := a.CredentialsProvider.Retrieve(ctx)
 	if err != nil {
-		err = noCredentials{err}
+		err = credentialsError{err}
 	}
 	return c, err
 }
 
-// bounded limits the size of buffered responses.
-type bounded struct{ s3.HTTPClient }
+// limitingClient limits the size of buffered responses.
+type limitingClient struct{ s3.HTTPClient }
 
-func (b bounded) Do(req *http.Request) (*http.Response, error) {
+func (b limitingClient) Do(req *http.Request) (*http.Response, error) {
 	resp, err := b.HTTPClient.Do(req)
 	if err == nil && req.URL.Query().Get("x-id") != "GetObject" || err == nil && resp.StatusCode >= 300 {
-		s3code.Bound(resp)
+		s3code.LimitBody(resp)
 	}
 	return resp, err
 }
@@ -206,9 +206,9 @@ func (s *Store) Close() error {
 	return nil
 }
 
-// fail converts an SDK error to an *objectstore.Error.
-func (s *Store) fail(ctx context.Context, op, key string, err error) error {
-	err = s3code.Fail(ctx, op, key, err, answer)
+// mapError converts an SDK error to an *objectstore.Error.
+func (s *Store) mapError(ctx context.Context, op, key string, err error) error {
+	err = s3code.Fail(ctx, op, key, err, parseResponse)
 	if e, ok := errors.AsType[*objectstore.Error](err); ok && e.Code == objectstore.CodeExpiredToken {
 		if cache, ok := s.creds.(interface{ Invalidate() }); ok {
 			cache.Invalidate()
@@ -217,9 +217,9 @@ func (s *Store) fail(ctx context.Context, op, key string, err error) error {
 	return err
 }
 
-// answer extracts the store's response from err, if there is one.
-func answer(err error) (a s3code.Answer) {
-	if _, ok := errors.AsType[noCredentials](err); ok {
+// parseResponse extracts the store's response from err, if there is one.
+func parseResponse(err error) (a s3code.Response) {
+	if _, ok := errors.AsType[credentialsError](err); ok {
 		return a
 	}
 	if re, ok := errors.AsType[*awshttp.ResponseError](err); ok {
@@ -231,8 +231,8 @@ func answer(err error) (a s3code.Answer) {
 	return a
 }
 
-// sum parses the checksum headers of a response.
-func sum(crc *string, kind types.ChecksumType) objectstore.Checksum {
+// parseChecksum parses the checksum headers of a response.
+func parseChecksum(crc *string, kind types.ChecksumType) objectstore.Checksum {
 	c := objectstore.ParseChecksum(aws.ToString(crc))
 	if kind == types.ChecksumTypeComposite && c.Kind == objectstore.Full {
 		c.Kind = objectstore.Composite

@@ -28,7 +28,7 @@ func TestBounded(t *testing.T) {
 }
 
 // Detection uses MD5 or a read-back.
-func TestOldStores(t *testing.T) {
+func TestCorruptionIsDetectedWithoutCRC32C(t *testing.T) {
 	g := objecttest.StartGateway(t)
 	for _, sums := range []s3store.Checksums{s3store.MD5, s3store.NoChecksums} {
 		p := objecttest.StartProxy(t, g.URL)
@@ -104,7 +104,7 @@ func TestHeaders(t *testing.T) {
 	}
 }
 
-func TestExpired(t *testing.T) {
+func TestExpiredCredentialsAreRefreshed(t *testing.T) {
 	g := objecttest.StartGateway(t)
 	p := objecttest.StartProxy(t, g.URL)
 	var asked atomic.Int64
@@ -146,7 +146,7 @@ func TestConfig(t *testing.T) {
 }
 
 // No request is sent, so no credentials are needed.
-func TestArchiveClasses(t *testing.T) {
+func TestArchiveClassesAreRejected(t *testing.T) {
 	t.Setenv("AWS_EC2_METADATA_DISABLED", "true")
 	none := aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) { return aws.Credentials{}, errors.New("none") })
 	for class, want := range map[string]error{"GLACIER": objectstore.ErrInvalid, "DEEP_ARCHIVE": objectstore.ErrInvalid, "GLACIER_IR": objectstore.ErrUnavailable, "": objectstore.ErrUnavailable} {

@@ -17,7 +17,7 @@ type uploads struct{ s *Store }
 
 // Start implements multipart.Client.
 func (u uploads) Start(ctx context.Context, key string, opts objectstore.PutOptions) (string, error) {
-	class, err := u.s.class("start upload", key, opts)
+	class, err := u.s.storageClass("start upload", key, opts)
 	if err != nil {
 		return "", err
 	}
@@ -30,25 +30,25 @@ func (u uploads) Start(ctx context.Context, key string, opts objectstore.PutOpti
 	}
 	out, err := u.s.client.CreateMultipartUpload(ctx, in)
 	if err != nil {
-		return "", u.s.fail(ctx, "start upload", key, err)
+		return "", u.s.mapError(ctx, "start upload", key, err)
 	}
 	return aws.ToString(out.UploadId), nil
 }
 
 // PutPart implements multipart.Client.
 func (u uploads) PutPart(ctx context.Context, key, id string, number int, body *objectstore.Sender, c objectstore.Content) (objectstore.Part, error) {
-	crc, md5sum, err := u.s.proofs(ctx, c)
+	crc, md5sum, err := u.s.checksumHeaders(ctx, c)
 	if err != nil {
-		return objectstore.Part{}, blame(ctx, "put part", key, err)
+		return objectstore.Part{}, contentError(ctx, "put part", key, err)
 	}
 	out, err := u.s.client.UploadPart(ctx, &s3.UploadPartInput{
 		Bucket: &u.s.cfg.Bucket, Key: &key, UploadId: &id, PartNumber: aws.Int32(int32(number)),
 		Body: body, ContentLength: &c.Size, ChecksumCRC32C: crc, ContentMD5: md5sum,
 	}, u.s.unsigned...)
 	if err != nil {
-		return objectstore.Part{}, u.s.fail(ctx, "put part", key, err)
+		return objectstore.Part{}, u.s.mapError(ctx, "put part", key, err)
 	}
-	return objectstore.Part{Sum: sum(out.ChecksumCRC32C, ""), Tag: aws.ToString(out.ETag)}, nil
+	return objectstore.Part{Sum: parseChecksum(out.ChecksumCRC32C, ""), Tag: aws.ToString(out.ETag)}, nil
 }
 
 // Parts implements multipart.Client.
@@ -59,10 +59,10 @@ func (u uploads) Parts(ctx context.Context, key, id string, after int) (parts []
 	}
 	out, err := u.s.client.ListParts(ctx, in)
 	if err != nil {
-		return nil, false, u.s.fail(ctx, "list parts", key, err)
+		return nil, false, u.s.mapError(ctx, "list parts", key, err)
 	}
 	for _, p := range out.Parts {
-		parts = append(parts, objectstore.Part{Number: int(aws.ToInt32(p.PartNumber)), Size: aws.ToInt64(p.Size), Sum: sum(p.ChecksumCRC32C, ""), Tag: aws.ToString(p.ETag)})
+		parts = append(parts, objectstore.Part{Number: int(aws.ToInt32(p.PartNumber)), Size: aws.ToInt64(p.Size), Sum: parseChecksum(p.ChecksumCRC32C, ""), Tag: aws.ToString(p.ETag)})
 	}
 	return parts, aws.ToBool(out.IsTruncated), nil
 }
@@ -77,33 +77,33 @@ func (u uploads) Complete(ctx context.Context, key, id string, parts []objectsto
 		}
 	}
 	out, err := u.s.client.CompleteMultipartUpload(ctx, &s3.CompleteMultipartUploadInput{
-		Bucket: &u.s.cfg.Bucket, Key: &key, UploadId: &id, IfNoneMatch: star(ifAbsent), MultipartUpload: &types.CompletedMultipartUpload{Parts: list},
+		Bucket: &u.s.cfg.Bucket, Key: &key, UploadId: &id, IfNoneMatch: ifNoneMatch(ifAbsent), MultipartUpload: &types.CompletedMultipartUpload{Parts: list},
 	})
 	if err != nil {
-		return objectstore.Info{}, u.s.fail(ctx, "complete", key, err)
+		return objectstore.Info{}, u.s.mapError(ctx, "complete", key, err)
 	}
-	return objectstore.Info{ETag: aws.ToString(out.ETag), Sum: sum(out.ChecksumCRC32C, out.ChecksumType)}, nil
+	return objectstore.Info{ETag: aws.ToString(out.ETag), Sum: parseChecksum(out.ChecksumCRC32C, out.ChecksumType)}, nil
 }
 
 // Abort implements multipart.Client.
 func (u uploads) Abort(ctx context.Context, key, id string) error {
 	_, err := u.s.client.AbortMultipartUpload(ctx, &s3.AbortMultipartUploadInput{Bucket: &u.s.cfg.Bucket, Key: &key, UploadId: &id})
-	return u.s.fail(ctx, "abort", key, err)
+	return u.s.mapError(ctx, "abort", key, err)
 }
 
 // List implements multipart.Client.
-func (u uploads) List(ctx context.Context, prefix string, after multipart.Place, limit int) (page objectstore.UploadPage, next multipart.Place, err error) {
+func (u uploads) List(ctx context.Context, prefix string, after multipart.Marker, limit int) (page objectstore.UploadPage, next multipart.Marker, err error) {
 	out, err := u.s.client.ListMultipartUploads(ctx, &s3.ListMultipartUploadsInput{
 		Bucket: &u.s.cfg.Bucket, Prefix: optional(prefix), KeyMarker: optional(after.Key), UploadIdMarker: optional(after.ID), MaxUploads: aws.Int32(int32(limit)),
 	})
 	if err != nil {
-		return page, next, u.s.fail(ctx, "list uploads", prefix, err)
+		return page, next, u.s.mapError(ctx, "list uploads", prefix, err)
 	}
 	for _, p := range out.Uploads {
 		page.Uploads = append(page.Uploads, objectstore.UploadInfo{Key: aws.ToString(p.Key), ID: aws.ToString(p.UploadId), Started: aws.ToTime(p.Initiated)})
 	}
 	page.More = aws.ToBool(out.IsTruncated)
-	return page, multipart.Place{Key: aws.ToString(out.NextKeyMarker), ID: aws.ToString(out.NextUploadIdMarker)}, nil
+	return page, multipart.Marker{Key: aws.ToString(out.NextKeyMarker), ID: aws.ToString(out.NextUploadIdMarker)}, nil
 }
 
 // Confirm implements multipart.Client.

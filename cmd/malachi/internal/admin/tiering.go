@@ -200,7 +200,7 @@ func newTieringReclaim(std terminal.Streams) *cobra.Command {
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		req := &v1.ReclaimBucketRequest{}
 		if len(args) > 0 {
-			req.Url = bucketurl.Whole(args[0])
+			req.Url = bucketurl.Absolute(args[0])
 		}
 		_, err := session.CallFor(cmd, session.LongCall, "reclaim bucket", api.ReclaimBucket, req)
 		if err == nil {
@@ -224,7 +224,7 @@ func newTieringMove(std terminal.Streams) *cobra.Command {
 	cmd.Flags().BoolVar(&req.WithoutMissing, "without-missing", false, "give up what is missing there and on all brokers; what they have is uploaded again")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		req.From, req.To = args[0], bucketurl.Whole(args[1])
+		req.From, req.To = args[0], bucketurl.Absolute(args[1])
 		resp, err := session.CallFor(cmd, session.LongCall, "move bucket", api.MoveBucket, req)
 		if err != nil {
 			return err
@@ -370,7 +370,7 @@ func newRestore(std terminal.Streams) *cobra.Command {
 		if f.as != "" && f.topic == "" {
 			return exit.Usage("--as renames one topic: name it with --topic")
 		}
-		f.from = bucketurl.Whole(f.from)
+		f.from = bucketurl.Absolute(f.from)
 		return restore(cmd, f, out.Value, std)
 	}
 	cmd.AddCommand(newRestoreAdopt(std))

@@ -77,7 +77,7 @@ func Code(err error) int {
 	}{
 		{ErrPartly, Partly},
 		{ErrCheck, Check},
-		{storage.ErrFolderRefused, Folder},
+		{storage.ErrDataDirRefused, Folder},
 		{broker.ErrPortInUse, Other},
 		{ErrInterrupted, Other},
 		{ErrNothingHere, NotFound},

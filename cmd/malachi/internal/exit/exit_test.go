@@ -34,7 +34,7 @@ func TestExitCodes(t *testing.T) {
 		6:  {call(connect.CodeUnavailable, 0), call(connect.CodeResourceExhausted, v1.Reason_DISK_FULL), call(connect.CodeDeadlineExceeded, v1.Reason_DEADLINE)},
 		7:  {fmt.Errorf("%w: %w", ErrPartly, storage.ErrInvalid), fmt.Errorf("%w: %w", ErrPartly, call(connect.CodeNotFound, 0))},
 		8:  {ErrCheck, storage.ErrCorrupt, call(connect.CodeDataLoss, v1.Reason_DATA_CORRUPT)},
-		78: {storage.ErrFolderRefused, storage.ErrNewerFormat, fmt.Errorf("%w: %w", storage.ErrFolderRefused, storage.ErrInvalid), fmt.Errorf("%w: %w", storage.ErrFolderRefused, fs.ErrNotExist)},
+		78: {storage.ErrDataDirRefused, storage.ErrNewerFormat, fmt.Errorf("%w: %w", storage.ErrDataDirRefused, storage.ErrInvalid), fmt.Errorf("%w: %w", storage.ErrDataDirRefused, fs.ErrNotExist)},
 	} {
 		for _, err := range errs {
 			if got := Code(err); got != want {

@@ -112,7 +112,7 @@ func (m *machine) folder() bool {
 	}
 	f, err := openFolder(m.cfg.Data)
 	switch {
-	case errors.Is(err, storage.ErrFolderRefused):
+	case errors.Is(err, storage.ErrDataDirRefused):
 		m.running = true
 	case errors.Is(err, os.ErrPermission):
 		return m.notAllowed(check, err)

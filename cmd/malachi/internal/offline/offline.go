@@ -25,7 +25,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
-	"github.com/malachilog/malachi/storage/rangelog/folder"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/segment"
 	"github.com/malachilog/malachi/storage/vfs"
 )
@@ -66,7 +66,7 @@ func openFolder(dir string) (_ *dataFolder, err error) {
 	}
 	if f.lock, err = f.Lock("LOCK"); err != nil {
 		if errors.Is(err, vfs.ErrLocked) {
-			err = fmt.Errorf("%w: a broker runs on it; stop it first", storage.ErrFolderRefused)
+			err = fmt.Errorf("%w: a broker runs on it; stop it first", storage.ErrDataDirRefused)
 		}
 		return nil, errors.Join(fmt.Errorf("data folder %s: %w", dir, err), f.Close())
 	}
@@ -169,14 +169,14 @@ func NewSegmentVerify(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		defer func() { err = f.leave(err) }()
-		var each func(string, folder.Report)
+		var each func(string, layout.Report)
 		if terminal.Is(std.Err) {
-			each = func(_ string, r folder.Report) {
+			each = func(_ string, r layout.Report) {
 				fmt.Fprintf(std.Err, "\r\x1b[K%d files, %d bytes", r.Files, r.Bytes)
 			}
 			defer fmt.Fprint(std.Err, "\r\x1b[K")
 		}
-		r, err := folder.Verify(f, each)
+		r, err := layout.Verify(f, each)
 		if n := len(r.Damage); n > 1 {
 			for _, d := range r.Damage {
 				terminal.Say(std.Err, "%s", exit.Message(verifyError(data, d)))
@@ -196,13 +196,13 @@ func NewSegmentVerify(std terminal.Streams) *cobra.Command {
 
 // verifyError gives damage its exit code and the path as a person can open it.
 func verifyError(data string, err error) error {
-	if d, ok := errors.AsType[*folder.FileDamage](err); ok {
+	if d, ok := errors.AsType[*layout.FileDamage](err); ok {
 		return fmt.Errorf("%s is damaged at byte %d: %w: %w", filepath.Join(data, filepath.FromSlash(d.Path)), d.Pos, exit.ErrCheck, d.Reason)
 	}
 	return err
 }
 
-func showReport(std terminal.Streams, format string, r folder.Report) error {
+func showReport(std terminal.Streams, format string, r layout.Report) error {
 	if format == "table" {
 		return terminal.ShowTable(std.Out, func(row func(...any)) {
 			row("FILES", "OPEN", "SEALED", "BATCHES", "OFFSETS", "BYTES", "JOURNAL ENTRIES")
@@ -240,7 +240,7 @@ func NewSegmentRebuild(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		defer func() { err = f.leave(err) }()
-		done, err := folder.RebuildIndex(f, id)
+		done, err := layout.RebuildIndex(f, id)
 		switch {
 		case err != nil:
 			return offlineError(data, err)
@@ -287,7 +287,7 @@ func NewSegmentDump(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		defer func() { err = f.leave(err) }()
-		err = folder.Dump(f, id, func(p folder.Piece) error { return showPiece(std.Out, out.Value, p) })
+		err = layout.Dump(f, id, func(p layout.Piece) error { return showPiece(std.Out, out.Value, p) })
 		if err != nil {
 			return offlineError(data, err)
 		}
@@ -302,7 +302,7 @@ type field struct {
 	value any
 }
 
-func showPiece(w io.Writer, format string, p folder.Piece) error {
+func showPiece(w io.Writer, format string, p layout.Piece) error {
 	kind, fields := pieceFields(p)
 	var line strings.Builder
 	if format == "json" {
@@ -328,7 +328,7 @@ func showPiece(w io.Writer, format string, p folder.Piece) error {
 	return nil
 }
 
-func pieceFields(p folder.Piece) (kind string, fields []field) {
+func pieceFields(p layout.Piece) (kind string, fields []field) {
 	stamp := func(t storage.Time) string { return unix(t).UTC().Format(time.RFC3339Nano) }
 	switch {
 	case p.Header != nil:

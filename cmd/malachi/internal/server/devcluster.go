@@ -46,7 +46,7 @@ func devCluster(ctx context.Context, f devFlags, std terminal.Streams) error {
 		}
 	}
 	if _, err := os.Stat(filepath.Join(f.data, "MALACHI")); err == nil {
-		return fmt.Errorf("%w: %s is the data folder of a single broker: name another for the nodes with --data", storage.ErrFolderRefused, files.Absolute(f.data))
+		return fmt.Errorf("%w: %s is the data folder of a single broker: name another for the nodes with --data", storage.ErrDataDirRefused, files.Absolute(f.data))
 	}
 	if err := os.MkdirAll(f.data, 0o750); err != nil {
 		return fmt.Errorf("folder of the nodes: %w", err)

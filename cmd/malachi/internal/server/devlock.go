@@ -52,7 +52,7 @@ func lockDev(folder string) (*devLock, error) {
 		return nil, fmt.Errorf("lock the nodes' folder: %w", err)
 	}
 	if err := l.take(syscall.LOCK_EX | syscall.LOCK_NB); err != nil {
-		return nil, errors.Join(fmt.Errorf("%w: nodes run on %s, of another malachi dev or started by hand", storage.ErrFolderRefused, files.Absolute(folder)), l.file.Close())
+		return nil, errors.Join(fmt.Errorf("%w: nodes run on %s, of another malachi dev or started by hand", storage.ErrDataDirRefused, files.Absolute(folder)), l.file.Close())
 	}
 	return l, nil
 }

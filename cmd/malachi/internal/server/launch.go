@@ -75,7 +75,7 @@ func (l launch) once(ctx context.Context, log *slog.Logger) (*broker.Broker, err
 			return nil, fmt.Errorf("start: %w", exit.ErrInterrupted)
 		}
 		if errors.Is(err, storage.ErrCorrupt) {
-			return nil, fmt.Errorf("%w: %w", storage.ErrFolderRefused, err)
+			return nil, fmt.Errorf("%w: %w", storage.ErrDataDirRefused, err)
 		}
 		return nil, err
 	}

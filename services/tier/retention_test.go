@@ -16,7 +16,7 @@ import (
 )
 
 // Retention continues for all topics, and topics in other buckets are unaffected.
-func TestSilentBucketHoldsUpNoOther(t *testing.T) {
+func TestUnresponsiveBucketDoesNotBlockOthers(t *testing.T) {
 	inv.Covers(t, "INV-T9")
 	bubble(t, func(t *testing.T, w *world) {
 		silent, well := memstore.New(memstore.Config{}), memstore.New(memstore.Config{})
@@ -68,8 +68,8 @@ func TestSilentBucketHoldsUpNoOther(t *testing.T) {
 	})
 }
 
-// TestManifestsAreFew: however many segments a topic gets and loses, its manifest is written once a minute at most.
-func TestManifestsAreFew(t *testing.T) {
+// TestManifestWritesAreRateLimited: however many segments a topic gets and loses, its manifest is written once a minute at most.
+func TestManifestWritesAreRateLimited(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		w.policy.RetentionAge = tiering.Max(15 * time.Minute)
 		topic := w.topic("orders", 1)
@@ -98,7 +98,7 @@ func TestManifestsAreFew(t *testing.T) {
 }
 
 // A topic at the segment limit accepts writes as soon as some expire, regardless of the grace period or a bucket outage.
-func TestCondemnedSegmentsRefuseNoWrites(t *testing.T) {
+func TestExpiredSegmentsDoNotBlockWrites(t *testing.T) {
 	inv.Covers(t, "INV-T17")
 	bubble(t, func(t *testing.T, w *world) {
 		most := metadata.MostSegments(w.root.Level)
@@ -129,7 +129,7 @@ func TestCondemnedSegmentsRefuseNoWrites(t *testing.T) {
 }
 
 // Otherwise a restore would report the expired object as missing.
-func TestExpiredIsToldFirst(t *testing.T) {
+func TestManifestRecordsExpiryBeforeDelete(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)

@@ -1,4 +1,4 @@
-package folder
+package layout
 
 import (
 	"errors"
@@ -35,7 +35,7 @@ func Dump(fsys vfs.FS, id storage.SegmentID, fn func(Piece) error) (err error) {
 	}
 	h, raw, err := segment.ReadHeader(f)
 	if err != nil {
-		return DamageOf(name, err)
+		return AsFileDamage(name, err)
 	}
 	if err := fn(Piece{Header: &h}); err != nil {
 		return err
@@ -50,7 +50,7 @@ func Dump(fsys vfs.FS, id storage.SegmentID, fn func(Piece) error) (err error) {
 		return fn(Piece{Pos: t.Pos - int64(b.Size()), Batch: b})
 	})
 	if err != nil || ferr != nil {
-		return DamageOf(name, err)
+		return AsFileDamage(name, err)
 	}
 	return fn(Piece{Pos: footer.Pos, Footer: &footer})
 }

@@ -22,11 +22,11 @@ type hint struct {
 type lastRead struct {
 	pos        int64 // of the batch at end
 	begin, end storage.Offset
-	run        run
+	prefetch   prefetchState
 }
 
-// run is a sequential reader's adaptive read-ahead window. It starts at one chunk and doubles only while the reader keeps up, so slow readers do not fill the cache.
-type run struct {
+// prefetchState is a sequential reader's adaptive read-ahead window. It starts at one chunk and doubles only while the reader keeps up, so slow readers do not fill the cache.
+type prefetchState struct {
 	ahead Pace      // window size
 	until int64     // chunk at which the window is used up
 	since time.Time // when the window was opened
@@ -37,25 +37,25 @@ type Pace int64
 
 // The window doubles if it is consumed within growWithin, and halves if that takes shrinkAfter.
 const (
-	soon = 5 * time.Second
-	late = unreadAfter / 2
+	growWithin  = 5 * time.Second
+	shrinkAfter = unreadAfter / 2
 )
 
-// at returns the state after the reader reaches chunk n.
-func (l run) at(n int64, most Pace, now time.Time) run {
+// advance returns the state after the reader reaches chunk n.
+func (l prefetchState) advance(n int64, most Pace, now time.Time) prefetchState {
 	took := now.Sub(l.since)
 	switch {
 	case l.ahead == 0:
 		l.ahead = 1
 	case n < l.until:
 		return l
-	case took <= soon:
+	case took <= growWithin:
 		l.ahead *= 2
-	case took >= late:
+	case took >= shrinkAfter:
 		l.ahead /= 2
 	}
 	l.ahead = min(max(l.ahead, 1), most)
-	return run{l.ahead, n + int64(l.ahead), now}
+	return prefetchState{l.ahead, n + int64(l.ahead), now}
 }
 
 const maxHints = 8192
@@ -75,8 +75,8 @@ func (h *hints) find(k hint) (lastRead, bool) {
 	return l, ok
 }
 
-// did stores hints for a read that returned the batches from begin to end.
-func (r *Reader) did(key string, from storage.Offset, begin, end place, at run) {
+// recordRead stores hints for a read that returned the batches from begin to end.
+func (r *Reader) recordRead(key string, from storage.Offset, begin, end batchPosition, at prefetchState) {
 	l := lastRead{end.pos, from, end.offset, at}
 	r.hints.put(hint{key, end.offset, -1}, l)
 	first, last := begin.pos/r.cfg.ChunkBytes, (end.pos-1)/r.cfg.ChunkBytes
@@ -86,45 +86,45 @@ func (r *Reader) did(key string, from storage.Offset, begin, end place, at run) 
 	}
 }
 
-// goesOn reports whether a read continues an earlier one, and returns its start position and prefetch state. at is the position from the index.
-func (r *Reader) goesOn(key string, from storage.Offset, at place) (place, run, bool) {
+// detectSequential reports whether a read continues an earlier one, and returns its start position and prefetch state. at is the position from the index.
+func (r *Reader) detectSequential(key string, from storage.Offset, at batchPosition) (batchPosition, prefetchState, bool) {
 	if l, ok := r.hints.find(hint{key, from, -1}); ok {
-		return place{l.pos, from}, l.run, true
+		return batchPosition{l.pos, from}, l.prefetch, true
 	}
 	l, ok := r.hints.find(hint{key, 0, at.pos / r.cfg.ChunkBytes})
-	return at, l.run, ok && l.begin < from && from < l.end
+	return at, l.prefetch, ok && l.begin < from && from < l.end
 }
 
-// group returns the exclusive last chunk of the aligned GET that contains chunk n.
-func (r *Reader) group(n int64, ahead Pace) int64 {
+// getBoundary returns the exclusive last chunk of the aligned GET that contains chunk n.
+func (r *Reader) getBoundary(n int64, ahead Pace) int64 {
 	merge := min(r.merge, max(1, int64(ahead)))
 	return (n/merge + 1) * merge
 }
 
-func (r *Reader) chunks(t *segment.Tally) int64 { return (t.Pos-1)/r.cfg.ChunkBytes + 1 }
+func (r *Reader) chunkCount(t *segment.Tally) int64 { return (t.Pos-1)/r.cfg.ChunkBytes + 1 }
 
-func (r *Reader) known(o *Object, n int64) bool {
+func (r *Reader) isCachedOrInFlight(o *Object, n int64) bool {
 	id := chunkID{r, o.Key, n}
-	return r.cache.has(id) || r.flying[id] != nil
+	return r.cache.has(id) || r.inFlight[id] != nil
 }
 
-// goingOn starts fetching chunk n and the window after it. Called with mu held.
-func (r *Reader) goingOn(o *Object, t *segment.Tally, n int64, ahead Pace) {
+// prefetchSequential starts fetching chunk n and the window after it. Called with mu held.
+func (r *Reader) prefetchSequential(o *Object, t *segment.Tally, n int64, ahead Pace) {
 	if r.window == 0 {
 		return
 	}
-	if !r.known(o, n) {
-		r.launch(o, t, n, n, min(r.group(n, ahead), r.chunks(t)))
+	if !r.isCachedOrInFlight(o, n) {
+		r.startFlight(o, t, n, n, min(r.getBoundary(n, ahead), r.chunkCount(t)))
 	}
 	r.readAhead(o, t, n+1, ahead)
 }
 
 // readAhead starts the aligned GETs that fit in the window from chunk n and in the budget. Called with mu held.
 func (r *Reader) readAhead(o *Object, t *segment.Tally, n int64, ahead Pace) {
-	count := r.chunks(t)
+	count := r.chunkCount(t)
 	for c := n; c < count; c++ {
-		end := min(r.group(c, ahead), count)
-		if end > n+int64(ahead) || !r.known(o, c) && r.launch(o, t, c, c-1, end) == nil {
+		end := min(r.getBoundary(c, ahead), count)
+		if end > n+int64(ahead) || !r.isCachedOrInFlight(o, c) && r.startFlight(o, t, c, c-1, end) == nil {
 			return
 		}
 	}
@@ -134,25 +134,25 @@ func (r *Reader) readAhead(o *Object, t *segment.Tally, n int64, ahead Pace) {
 func (r *Reader) NearEnd(o Object, from storage.Offset) (Pace, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	e := r.cache.byID[chunkID{r, o.Key, footerOf}]
+	e := r.cache.byID[chunkID{r, o.Key, footerChunk}]
 	l, ok := r.hints.find(hint{o.Key, from, -1})
 	if e == nil || !ok {
 		return 0, false
 	}
-	pace := max(l.run.ahead, 1)
+	pace := max(l.prefetch.ahead, 1)
 	return pace, e.b.tally.Pos-e.b.tally.Seek(from).Pos <= int64(pace)*r.cfg.ChunkBytes
 }
 
-// Ahead fetches an object's footer and first chunks in the background, so that a sequential reader does not stall between segments. pace comes from NearEnd. It is idempotent and ignores errors, which a later read reports.
-func (r *Reader) Ahead(o Object, pace Pace) {
+// Prefetch fetches an object's footer and first chunks in the background, so that a sequential reader does not stall between segments. pace comes from NearEnd. It is idempotent and ignores errors, which a later read reports.
+func (r *Reader) Prefetch(o Object, pace Pace) {
 	pace = min(max(pace, 1), Pace(r.window))
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if o.check() != nil || r.closed || r.window == 0 {
 		return
 	}
-	if e := r.cache.byID[chunkID{r, o.Key, footerOf}]; e != nil {
-		r.begin(&o, e.b.tally, pace)
+	if e := r.cache.byID[chunkID{r, o.Key, footerChunk}]; e != nil {
+		r.prefetchFromStart(&o, e.b.tally, pace)
 		return
 	}
 	if r.warming[o.Key] || len(r.warming) >= maxWarming {
@@ -160,22 +160,22 @@ func (r *Reader) Ahead(o Object, pace Pace) {
 	}
 	r.warming[o.Key] = true
 	r.work.Go(func() {
-		b, err := r.get(r.ctx, &o, nil, footerOf, footerOf, 0)
+		b, err := r.getChunk(r.ctx, &o, nil, footerChunk, footerChunk, 0)
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		delete(r.warming, o.Key)
 		if err == nil {
-			r.begin(&o, b.tally, pace)
+			r.prefetchFromStart(&o, b.tally, pace)
 		}
 	})
 }
 
-// begin reads ahead from the first batch and marks a read there as sequential. Called with mu held.
-func (r *Reader) begin(o *Object, t *segment.Tally, pace Pace) {
-	if foreign(o, t) != nil {
+// prefetchFromStart reads ahead from the first batch and marks a read there as sequential. Called with mu held.
+func (r *Reader) prefetchFromStart(o *Object, t *segment.Tally, pace Pace) {
+	if checkFooter(o, t) != nil {
 		return
 	}
 	first := t.HeaderBytes / r.cfg.ChunkBytes
-	r.hints.put(hint{o.Key, t.Base, -1}, lastRead{pos: t.HeaderBytes, run: run{pace, first + int64(pace), time.Now()}})
+	r.hints.put(hint{o.Key, t.Base, -1}, lastRead{pos: t.HeaderBytes, prefetch: prefetchState{pace, first + int64(pace), time.Now()}})
 	r.readAhead(o, t, first, pace)
 }

@@ -51,20 +51,20 @@ func (s *Service) MoveBucket(ctx context.Context, m Move) (out Moved, err error)
 	if err1 == nil && err2 == nil && source != m.From { // restored segments refer to their source by its read-only URL
 		moves = append(moves, root.MoveBucket{From: source, To: at})
 	}
-	b, err := s.there(ctx, moves[len(moves)-1].To)
+	b, err := s.openExistingBucket(ctx, moves[len(moves)-1].To)
 	if err != nil {
 		return out, err
 	}
 	defer func() { err = errors.Join(err, b.Close()) }()
-	if moves, err = s.compare(ctx, st, b, moves, &out); err != nil {
+	if moves, err = s.checkMoveTarget(ctx, st, b, moves, &out); err != nil {
 		return out, err
 	}
-	if to, err := s.there(ctx, moves[0].To); err != nil { // the destination may be usable only for reading
+	if to, err := s.openExistingBucket(ctx, moves[0].To); err != nil { // the destination may be usable only for reading
 		return out, err
 	} else if err := to.Close(); err != nil {
 		return out, err
 	}
-	keep, err := s.standing(ctx, st, b, m)
+	keep, err := s.shouldKeepTargetClaim(ctx, st, b, m)
 	if err != nil || m.DryRun || out.Missing.Count > 0 && !m.WithoutMissing {
 		return out, err
 	}
@@ -83,8 +83,8 @@ func (s *Service) MoveBucket(ctx context.Context, m Move) (out Moved, err error)
 	return out, nil
 }
 
-// there opens a bucket without creating it.
-func (s *Service) there(ctx context.Context, url string) (buckets.Opened, error) {
+// openExistingBucket opens a bucket without creating it.
+func (s *Service) openExistingBucket(ctx context.Context, url string) (buckets.Opened, error) {
 	b, err := s.Buckets.OpenExisting(ctx, url)
 	switch {
 	case errors.Is(err, objectstore.ErrNoBucket), errors.Is(err, objectstore.ErrInvalid):
@@ -95,8 +95,8 @@ func (s *Service) there(ctx context.Context, url string) (buckets.Opened, error)
 	return b, nil
 }
 
-// compare checks b for every object that the metadata places in the source, and returns the moves that affect an object or claim.
-func (s *Service) compare(ctx context.Context, st *root.State, b objectstore.Bucket, moves []root.MoveBucket, out *Moved) ([]root.MoveBucket, error) {
+// checkMoveTarget checks b for every object that the metadata places in the source, and returns the moves that affect an object or claim.
+func (s *Service) checkMoveTarget(ctx context.Context, st *root.State, b objectstore.Bucket, moves []root.MoveBucket, out *Moved) ([]root.MoveBucket, error) {
 	used := make([]bool, len(moves))
 	var known []string
 	all, err := s.deps.ControlPlane.ReadAll(ctx)
@@ -105,7 +105,7 @@ func (s *Service) compare(ctx context.Context, st *root.State, b objectstore.Buc
 	}
 	for t := range all.Topics() {
 		var there []*metadata.Segment
-		for seg := range topics.Closed(t) {
+		for seg := range topics.SealedSegments(t) {
 			if seg.Object == nil || seg.DeleteTime() != 0 {
 				continue
 			}
@@ -117,7 +117,7 @@ func (s *Service) compare(ctx context.Context, st *root.State, b objectstore.Buc
 				known = append(known, at.URL)
 			}
 		}
-		if err := s.look(ctx, b, there, out); err != nil {
+		if err := s.countMissingObjects(ctx, b, there, out); err != nil {
 			return nil, fmt.Errorf("objects of topic %s in %s: %w", t.Name, moves[0].To, err)
 		}
 	}
@@ -134,15 +134,15 @@ func (s *Service) compare(ctx context.Context, st *root.State, b objectstore.Buc
 	return needed, nil
 }
 
-// look adds segs to out, noting objects that are missing from b or have the wrong size.
-func (s *Service) look(ctx context.Context, b objectstore.Bucket, segs []*metadata.Segment, out *Moved) error {
+// countMissingObjects adds segs to out, noting objects that are missing from b or have the wrong size.
+func (s *Service) countMissingObjects(ctx context.Context, b objectstore.Bucket, segs []*metadata.Segment, out *Moved) error {
 	sizes, listed := map[string]int64{}, map[string]bool{}
 	for _, seg := range segs {
 		cluster, topic := s.Buckets.Cluster, seg.ID.Range.Topic
 		if o := seg.Object.Origin; o != nil {
 			cluster, topic = o.Cluster, o.Topic
 		}
-		if prefix := tiering.OfTopic(cluster, topic); !listed[prefix] {
+		if prefix := tiering.TopicPrefix(cluster, topic); !listed[prefix] {
 			listed[prefix] = true
 			err := objectstore.Each(ctx, b, prefix, func(i objectstore.Info) error { sizes[i.Key] = i.Size; return nil })
 			if err != nil {
@@ -168,10 +168,10 @@ func (s *Service) look(ctx context.Context, b objectstore.Bucket, segs []*metada
 	return nil
 }
 
-// standing returns true if the destination holds the claim already recorded for it, and false if it holds a copy of the source's claim. Any other claim belongs to a clone of this cluster: storage.ErrConflict.
-func (s *Service) standing(ctx context.Context, st *root.State, b objectstore.Bucket, m Move) (keep bool, err error) {
+// shouldKeepTargetClaim returns true if the destination holds the claim already recorded for it, and false if it holds a copy of the source's claim. Any other claim belongs to a clone of this cluster: storage.ErrConflict.
+func (s *Service) shouldKeepTargetClaim(ctx context.Context, st *root.State, b objectstore.Bucket, m Move) (keep bool, err error) {
 	if c := st.Claim(m.To); c.Epoch > 0 {
-		if at, last, err := claim.Standing(ctx, b, s.Buckets.Cluster, c.Epoch); err != nil || last && at.Token == c.Token {
+		if at, last, err := claim.ReadAt(ctx, b, s.Buckets.Cluster, c.Epoch); err != nil || last && at.Token == c.Token {
 			return true, err
 		}
 	}
@@ -179,10 +179,10 @@ func (s *Service) standing(ctx context.Context, st *root.State, b objectstore.Bu
 	if c.Epoch == 0 {
 		return true, nil
 	}
-	at, last, err := claim.Standing(ctx, b, s.Buckets.Cluster, c.Epoch)
+	at, last, err := claim.ReadAt(ctx, b, s.Buckets.Cluster, c.Epoch)
 	ours := last && at.Token == c.Token
 	if err == nil && last && at.Epoch == 0 { // recorded after the copy or during a source outage; it will be written next
-		ours, err = s.copied(ctx, b, st.Place(m.From).URL, c.Epoch)
+		ours, err = s.claimMatchesSource(ctx, b, st.Place(m.From).URL, c.Epoch)
 	}
 	if err == nil && !ours {
 		err = fmt.Errorf("%s: %w: %w", m.To, claim.ErrTaken, storage.ErrConflict)
@@ -190,10 +190,10 @@ func (s *Service) standing(ctx context.Context, st *root.State, b objectstore.Bu
 	return false, err
 }
 
-// copied reports whether b's latest claim below epoch matches the source's. An unreachable source counts as a match.
-func (s *Service) copied(ctx context.Context, b objectstore.Bucket, old string, epoch uint64) (bool, error) {
+// claimMatchesSource reports whether b's latest claim below epoch matches the source's. An unreachable source counts as a match.
+func (s *Service) claimMatchesSource(ctx context.Context, b objectstore.Bucket, old string, epoch uint64) (bool, error) {
 	for epoch--; epoch > 0; epoch-- {
-		at, _, err := claim.Standing(ctx, b, s.Buckets.Cluster, epoch)
+		at, _, err := claim.ReadAt(ctx, b, s.Buckets.Cluster, epoch)
 		if err != nil {
 			return false, err
 		}
@@ -204,7 +204,7 @@ func (s *Service) copied(ctx context.Context, b objectstore.Bucket, old string, 
 		if err != nil {
 			return true, nil //nolint:nilerr // it is gone
 		}
-		was, _, err := claim.Standing(ctx, from, s.Buckets.Cluster, epoch)
+		was, _, err := claim.ReadAt(ctx, from, s.Buckets.Cluster, epoch)
 		return err != nil || was.Epoch == 0 || was.Token == at.Token, nil
 	}
 	return true, nil
@@ -229,7 +229,7 @@ func (s *Service) Reclaim(ctx context.Context, url string) error {
 	if err != nil && !errors.Is(err, claim.ErrTaken) {
 		return err
 	}
-	if cerr := s.Manifests.Contradicted(ctx, b); cerr != nil {
+	if cerr := s.Manifests.CheckRollback(ctx, b); cerr != nil {
 		return cerr
 	}
 	if err != nil {

@@ -28,8 +28,8 @@ type Status struct {
 
 // Status computes the status from the cached metadata.
 func (s *Service) Status() Status {
-	out := Status{Clock: s.Topics.Clock()}
-	now, oldest, bad := s.Topics.Time(), storage.Time(0), s.Audit.Bad()
+	out := Status{Clock: s.Topics.ClockFault()}
+	now, oldest, bad := s.Topics.Now(), storage.Time(0), s.Audit.BadObjects()
 	from := func(at storage.Time) {
 		if oldest == 0 || at < oldest {
 			oldest = at
@@ -66,20 +66,20 @@ func (s *Service) Status() Status {
 	return out
 }
 
-// Place describes a segment's tiering state.
-type Place struct {
+// Location describes a segment's tiering state.
+type Location struct {
 	// Why explains what the segment is waiting for, or is empty.
 	Why string
 	// Key is the object key, or empty if there is no object.
 	Key string
 }
 
-// Places returns the tiering state of each segment of a topic.
-func (s *Service) Places(t *metadata.Topic) map[storage.SegmentID]Place {
-	why, out := s.Topics.Plan(t, false).Why, make(map[storage.SegmentID]Place, t.Segments())
+// Locations returns the tiering state of each segment of a topic.
+func (s *Service) Locations(t *metadata.Topic) map[storage.SegmentID]Location {
+	why, out := s.Topics.Plan(t, false).Why, make(map[storage.SegmentID]Location, t.Segments())
 	for _, r := range t.Ranges() {
 		for _, seg := range r.Closed {
-			p := Place{Why: why[seg.ID]}
+			p := Location{Why: why[seg.ID]}
 			if p.Why != "" && s.Topics.Paused() {
 				p.Why = "tiering is paused"
 			}
@@ -95,7 +95,7 @@ func (s *Service) Places(t *metadata.Topic) map[storage.SegmentID]Place {
 			out[seg.ID] = p
 		}
 		if r.Open != nil {
-			out[r.Open.ID] = Place{Why: "open: waiting to be sealed by size, age or a flush"}
+			out[r.Open.ID] = Location{Why: "open: waiting to be sealed by size, age or a flush"}
 		}
 	}
 	return out

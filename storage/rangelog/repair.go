@@ -9,7 +9,7 @@ import (
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/rangelog/folder"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/segment"
 	"github.com/malachilog/malachi/storage/vfs"
 )
@@ -21,9 +21,9 @@ type Recorded struct {
 	Digest storage.Digest
 }
 
-// CheckCopy reads the whole local replica of a sealed segment and compares it with want. pace, if not nil, is called for each batch and can abort with an error. Errors: storage.ErrUnknownSegment (no local replica), *layout.FileDamage (corrupt, truncated or different from want), or pace's error.
-func (s *Store) CheckCopy(id storage.SegmentID, want Recorded, pace func(n int) error) error {
-	name := folder.FileName(id)
+// VerifyReplica reads the whole local replica of a sealed segment and compares it with want. pace, if not nil, is called for each batch and can abort with an error. Errors: storage.ErrUnknownSegment (no local replica), *layout.FileDamage (corrupt, truncated or different from want), or pace's error.
+func (s *Store) VerifyReplica(id storage.SegmentID, want Recorded, pace func(n int) error) error {
+	name := layout.FileName(id)
 	f, err := s.fs.Open(name)
 	if vfs.IsNotExist(err) {
 		return fmt.Errorf("verify replica of %s: %w", id, storage.ErrUnknownSegment)
@@ -47,9 +47,9 @@ func (s *Store) CheckCopy(id storage.SegmentID, want Recorded, pace func(n int) 
 	case stopped != nil:
 		return stopped
 	case err != nil:
-		return folder.DamageOf(name, err)
+		return layout.AsFileDamage(name, err)
 	case h.ID != id || t.End != want.End || t.Pos != want.Bytes || t.Digest != want.Digest:
-		return &folder.FileDamage{Path: name, Pos: 0, Reason: fmt.Errorf("file holds %s with end %d and digest %016x, but the metadata has %s, %d and %016x", h.ID, t.End,
+		return &layout.FileDamage{Path: name, Pos: 0, Reason: fmt.Errorf("file holds %s with end %d and digest %016x, but the metadata has %s, %d and %016x", h.ID, t.End,
 			uint64(t.Digest), id, want.End, uint64(want.Digest))}
 	}
 	return nil
@@ -57,7 +57,7 @@ func (s *Store) CheckCopy(id storage.SegmentID, want Recorded, pace func(n int) 
 
 // ReadRaw returns up to n bytes of a sealed segment's file starting at pos, and the file's size. It verifies nothing, so that local corruption does not block the rest. The receiver must verify the bytes.
 func (s *Store) ReadRaw(id storage.SegmentID, pos int64, n int) (data []byte, total int64, err error) {
-	f, err := s.fs.Open(folder.FileName(id))
+	f, err := s.fs.Open(layout.FileName(id))
 	if vfs.IsNotExist(err) {
 		return nil, 0, fmt.Errorf("read raw %s: %w", id, storage.ErrUnknownSegment)
 	}
@@ -78,8 +78,8 @@ func (s *Store) ReadRaw(id storage.SegmentID, pos int64, n int) (data []byte, to
 	return data, total, nil
 }
 
-// OpenCopy opens the local file of a sealed segment until done is called. size includes the footer. The file stays readable if the replica is dropped. Only the header and footer are verified. Errors: storage.ErrUnknownSegment, ErrUnavailable (not yet sealed locally), ErrCorrupt.
-func (s *Store) OpenCopy(id storage.SegmentID) (file io.ReaderAt, size int64, done func(), err error) {
+// OpenSealed opens the local file of a sealed segment until done is called. size includes the footer. The file stays readable if the replica is dropped. Only the header and footer are verified. Errors: storage.ErrUnknownSegment, ErrUnavailable (not yet sealed locally), ErrCorrupt.
+func (s *Store) OpenSealed(id storage.SegmentID) (file io.ReaderAt, size int64, done func(), err error) {
 	if s.lookup(id) != nil {
 		return nil, 0, nil, fmt.Errorf("open replica of %s: its footer is not written yet: %w", id, storage.ErrUnavailable)
 	}
@@ -102,12 +102,12 @@ func (s *Store) Install(ctx context.Context, id storage.SegmentID, want Recorded
 	if s.diskFull.Load() {
 		return fmt.Errorf("install %s: %w", id, storage.ErrDiskFull)
 	}
-	if err := s.takeName(id); err != nil {
+	if err := s.tryLockName(id); err != nil {
 		return fmt.Errorf("install %s: %w", id, err)
 	}
-	defer s.giveName(id)
-	if s.CheckCopy(id, want, nil) == nil {
-		return s.judge(s.syncNames(folder.FileName(id))) // an earlier call may have failed before this step
+	defer s.unlockName(id)
+	if s.VerifyReplica(id, want, nil) == nil {
+		return s.handleIOError(s.syncParentDirs(layout.FileName(id))) // an earlier call may have failed before this step
 	}
 	if err := s.install(ctx, id, want, fill); err != nil {
 		return fmt.Errorf("install %s: %w", id, err)
@@ -116,80 +116,80 @@ func (s *Store) Install(ctx context.Context, id storage.SegmentID, want Recorded
 }
 
 func (s *Store) install(ctx context.Context, id storage.SegmentID, want Recorded, fill func(io.WriterAt) error) (err error) {
-	name := folder.FileName(id)
-	temp := name + folder.HealSuffix
+	name := layout.FileName(id)
+	temp := name + layout.HealSuffix
 	s.dirMu.Lock()
 	err = errors.Join(s.fs.MkdirAll(path.Dir(name)), ignoreMissing(s.fs.Remove(temp)))
 	s.dirMu.Unlock()
 	if err != nil {
-		return s.judge(err)
+		return s.handleIOError(err)
 	}
-	if err := s.prove(temp, id, want, fill); err != nil {
+	if err := s.writeVerifiedFile(temp, id, want, fill); err != nil {
 		return errors.Join(err, ignoreMissing(s.fs.Remove(temp)))
 	}
 	// The new replica is verified, so a live old one can now be dropped (INV-R1).
 	if r := s.lookup(id); r != nil {
-		if err := r.takeAdmin(ctx); err != nil {
+		if err := r.lockAdmin(ctx); err != nil {
 			return err
 		}
-		defer r.giveAdmin()
+		defer r.unlockAdmin()
 		if err := s.await(ctx, func(done func(error)) error { return s.queueDrop(r, done) }); err != nil {
 			return err
 		}
 		if err := s.waitFor(ctx, r, func() bool { return r.endApplied }); err != nil {
 			return err
 		}
-		if err := s.retire(r); err != nil {
+		if err := s.closeReplica(r); err != nil {
 			return err
 		}
 	}
 	if err := s.fs.Rename(temp, name); err != nil {
-		return s.judge(err)
+		return s.handleIOError(err)
 	}
 	s.sealed.Drop(id)
-	return s.judge(s.syncNames(name))
+	return s.handleIOError(s.syncParentDirs(name))
 }
 
-// prove fills temp, verifies its content against want, and appends the footer.
-func (s *Store) prove(temp string, id storage.SegmentID, want Recorded, fill func(io.WriterAt) error) (err error) {
+// writeVerifiedFile fills temp, verifies its content against want, and appends the footer.
+func (s *Store) writeVerifiedFile(temp string, id storage.SegmentID, want Recorded, fill func(io.WriterAt) error) (err error) {
 	f, err := s.fs.Create(temp)
 	if err != nil {
-		return s.judge(err)
+		return s.handleIOError(err)
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
 	if err := f.Allocate(0, want.Bytes); err != nil {
-		return s.judge(err)
+		return s.handleIOError(err)
 	}
 	if err := fill(f); err != nil {
 		return err
 	}
 	if err := f.Sync(); err != nil {
-		return s.judge(err)
+		return s.handleIOError(err)
 	}
 	h, raw, err := segment.ReadHeader(f)
 	if err != nil {
-		return folder.DamageOf(temp, err)
+		return layout.AsFileDamage(temp, err)
 	}
 	t := segment.NewTally(h, len(raw))
 	if err := segment.Scan(f, &t, want.Bytes, nil); err != nil {
-		return folder.DamageOf(temp, err)
+		return layout.AsFileDamage(temp, err)
 	}
 	if h.ID != id || t.End != want.End || t.Pos != want.Bytes || t.Digest != want.Digest {
-		return &folder.FileDamage{Path: temp, Pos: 0, Reason: fmt.Errorf("file has end %d and digest %016x, but the metadata has %d and %016x", t.End, uint64(t.Digest), want.End, uint64(want.Digest))}
+		return &layout.FileDamage{Path: temp, Pos: 0, Reason: fmt.Errorf("file has end %d and digest %016x, but the metadata has %d and %016x", t.End, uint64(t.Digest), want.End, uint64(want.Digest))}
 	}
 	footer := t.Footer()
 	if _, err := f.WriteAt(footer, want.Bytes); err != nil {
-		return s.judge(err)
+		return s.handleIOError(err)
 	}
 	if err := f.Truncate(want.Bytes + int64(len(footer))); err != nil {
-		return s.judge(err)
+		return s.handleIOError(err)
 	}
-	return s.judge(f.Sync())
+	return s.handleIOError(f.Sync())
 }
 
-// Prefix returns the longest valid prefix of the local replica that ends at or before limit. fault explains a shorter prefix. It writes nothing and does not exclude concurrent changes. Errors: storage.ErrUnknownSegment if no file has a valid header for the segment; any other error is a failed read and implies nothing about the content.
-func (s *Store) Prefix(id storage.SegmentID, limit storage.End) (have Recorded, fault error, err error) {
-	name := folder.FileName(id)
+// ValidPrefix returns the longest valid prefix of the local replica that ends at or before limit. fault explains a shorter prefix. It writes nothing and does not exclude concurrent changes. Errors: storage.ErrUnknownSegment if no file has a valid header for the segment; any other error is a failed read and implies nothing about the content.
+func (s *Store) ValidPrefix(id storage.SegmentID, limit storage.End) (have Recorded, fault error, err error) {
+	name := layout.FileName(id)
 	f, err := s.fs.Open(name)
 	if vfs.IsNotExist(err) {
 		return have, nil, fmt.Errorf("prefix of %s: %w", id, storage.ErrUnknownSegment)
@@ -227,17 +227,17 @@ func (s *Store) Prefix(id storage.SegmentID, limit storage.End) (have Recorded, 
 	case have.End == limit, errors.Is(err, reached):
 		return have, nil, nil
 	case errors.As(err, &d):
-		return have, folder.DamageOf(name, err), nil
+		return have, layout.AsFileDamage(name, err), nil
 	case err != nil:
 		return have, nil, fmt.Errorf("prefix of %s: %w", id, err)
 	}
-	return have, &folder.FileDamage{Path: name, Pos: size, Reason: fmt.Errorf("the file ends at %d", have.End)}, nil
+	return have, &layout.FileDamage{Path: name, Pos: size, Reason: fmt.Errorf("the file ends at %d", have.End)}, nil
 }
 
 // InstallOwn replaces a sealed segment's file with its own prefix, if that matches want. It is used after the remainder was declared lost. Errors are those of Install.
 func (s *Store) InstallOwn(ctx context.Context, id storage.SegmentID, want Recorded) error {
 	return s.Install(ctx, id, want, func(w io.WriterAt) error {
-		f, err := s.fs.Open(folder.FileName(id))
+		f, err := s.fs.Open(layout.FileName(id))
 		if err != nil {
 			return err
 		}
@@ -249,10 +249,10 @@ func (s *Store) InstallOwn(ctx context.Context, id storage.SegmentID, want Recor
 
 // RebuildIndex is layout.RebuildIndex for a running store.
 func (s *Store) RebuildIndex(id storage.SegmentID) (bool, error) {
-	if err := s.takeName(id); err != nil {
+	if err := s.tryLockName(id); err != nil {
 		return false, fmt.Errorf("rebuild index of %s: %w", id, err)
 	}
-	defer s.giveName(id)
+	defer s.unlockName(id)
 	if s.lookup(id) != nil {
 		return false, fmt.Errorf("rebuild index of %s: it is not sealed: %w", id, storage.ErrConflict)
 	}
@@ -260,5 +260,5 @@ func (s *Store) RebuildIndex(id storage.SegmentID) (bool, error) {
 		return false, err
 	}
 	defer s.sealed.Drop(id)
-	return folder.MendIndex(s.fs, id)
+	return layout.RebuildSealedIndex(s.fs, id)
 }

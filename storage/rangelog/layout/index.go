@@ -1,4 +1,4 @@
-package folder
+package layout
 
 import (
 	"errors"
@@ -14,17 +14,17 @@ import (
 // RebuildIndex rebuilds a sealed segment's footer from its verified batches, byte-identical to the original or not at all (INV-R3). It returns false if the file was intact. The new file is fsynced, verified and renamed into place, so a crash leaves the old or the new file. The data directory must not be in use. Errors: storage.ErrUnknownSegment, ErrConflict (the segment is live), *FileDamage (corrupt records; nothing was written).
 func RebuildIndex(fsys vfs.FS, id storage.SegmentID) (bool, error) {
 	v := &verifier{fs: fsys, want: map[storage.SegmentID]*expected{}}
-	if _, err := v.journal(); err != nil {
+	if _, err := v.readJournal(); err != nil {
 		return false, fmt.Errorf("rebuild index of %s: %w", id, err)
 	}
-	if w := v.want[id]; w != nil && !w.sealed && !w.gone {
+	if w := v.want[id]; w != nil && !w.sealed && !w.dropped {
 		return false, fmt.Errorf("rebuild index of %s: it is not sealed: %w", id, storage.ErrConflict)
 	}
-	return MendIndex(fsys, id)
+	return RebuildSealedIndex(fsys, id)
 }
 
-// MendIndex is RebuildIndex without the journal check. The caller guarantees that the segment is sealed and that it has exclusive access to the file name.
-func MendIndex(fsys vfs.FS, id storage.SegmentID) (done bool, err error) {
+// RebuildSealedIndex is RebuildIndex without the journal check. The caller guarantees that the segment is sealed and that it has exclusive access to the file name.
+func RebuildSealedIndex(fsys vfs.FS, id storage.SegmentID) (done bool, err error) {
 	name := FileName(id)
 	f, err := fsys.Open(name)
 	if vfs.IsNotExist(err) {
@@ -44,7 +44,7 @@ func MendIndex(fsys vfs.FS, id storage.SegmentID) (done bool, err error) {
 	}
 	pos, footer, err := segment.RebuildFooter(f, size, nil)
 	if err != nil {
-		return false, DamageOf(name, err)
+		return false, AsFileDamage(name, err)
 	}
 	if h, _, err = segment.ReadHeader(f); err != nil || h.ID != id {
 		return false, &FileDamage{name, 0, fmt.Errorf("it holds segment %s", h.ID)}

@@ -8,7 +8,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/rangelog/folder"
+	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
@@ -48,7 +48,7 @@ func copyFrom(s *Store, id storage.SegmentID) func(io.WriterAt) error {
 	}
 }
 
-func TestInstalledCopyIsProvedAndDurable(t *testing.T) {
+func TestInstalledReplicaIsVerifiedAndDurable(t *testing.T) {
 	inv.Covers(t, "INV-R12", "INV-R13", "INV-R14")
 	id := testID(0, 0)
 	src, want, stopSrc := sealedSource(t, id)
@@ -61,7 +61,7 @@ func TestInstalledCopyIsProvedAndDurable(t *testing.T) {
 	}
 	// A power cut that keeps nothing unsynced keeps the copy, and recovery leaves it alone.
 	after := openStore(t, fs.CrashClone(nil))
-	if err := after.CheckCopy(id, want, nil); err != nil {
+	if err := after.VerifyReplica(id, want, nil); err != nil {
 		t.Errorf("after a power cut: %v", err)
 	}
 	if info, err := after.Info(id); err != nil || info.State != "sealed" || info.End != want.End {
@@ -130,15 +130,15 @@ func TestDamagedCopyIsReplaced(t *testing.T) {
 	if err := s.Install(t.Context(), id, want, copyFrom(src, id)); err != nil {
 		t.Fatal(err)
 	}
-	rot(t, fs, folder.FileName(id), want.Bytes-5)
-	var damage *folder.FileDamage
-	if err := s.CheckCopy(id, want, nil); !errors.As(err, &damage) {
+	rot(t, fs, layout.FileName(id), want.Bytes-5)
+	var damage *layout.FileDamage
+	if err := s.VerifyReplica(id, want, nil); !errors.As(err, &damage) {
 		t.Fatalf("rot is not noticed: %v", err)
 	}
 	if err := s.Install(t.Context(), id, want, copyFrom(src, id)); err != nil {
 		t.Fatal(err)
 	}
-	if err := s.CheckCopy(id, want, nil); err != nil {
+	if err := s.VerifyReplica(id, want, nil); err != nil {
 		t.Error(err)
 	}
 
@@ -168,20 +168,20 @@ func TestDamagedCopyIsReplaced(t *testing.T) {
 }
 
 // The valid prefix is exact, and InstallOwn accepts it only if it matches the metadata.
-func TestPrefixStopsAtTheRot(t *testing.T) {
+func TestValidPrefixStopsAtCorruption(t *testing.T) {
 	inv.Covers(t, "INV-R12", "INV-R5")
 	id := testID(0, 0)
 	s, whole, stop := sealedSource(t, id)
 	defer stop()
-	if have, fault, err := s.Prefix(id, whole.End); err != nil || fault != nil || have != whole {
+	if have, fault, err := s.ValidPrefix(id, whole.End); err != nil || fault != nil || have != whole {
 		t.Fatalf("an intact copy: %+v, %v, %v", have, fault, err)
 	}
-	half, fault, err := s.Prefix(id, 35) // within the fourth batch
+	half, fault, err := s.ValidPrefix(id, 35) // within the fourth batch
 	if err != nil || fault != nil || half.End != 30 || half.Bytes >= whole.Bytes {
 		t.Fatalf("up to 35: %+v, %v, %v", half, fault, err)
 	}
 	rotAt := half.Bytes + 100
-	f, err := s.fs.OpenWrite(folder.FileName(id))
+	f, err := s.fs.OpenWrite(layout.FileName(id))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -195,7 +195,7 @@ func TestPrefixStopsAtTheRot(t *testing.T) {
 	if err := f.Close(); err != nil {
 		t.Fatal(err)
 	}
-	have, fault, err := s.Prefix(id, whole.End)
+	have, fault, err := s.ValidPrefix(id, whole.End)
 	if err != nil || fault == nil || have != half {
 		t.Fatalf("a rotten copy: %+v, %v, %v", have, fault, err)
 	}
@@ -207,10 +207,10 @@ func TestPrefixStopsAtTheRot(t *testing.T) {
 	if err := s.InstallOwn(t.Context(), id, half); err != nil {
 		t.Fatal(err)
 	}
-	if err := s.CheckCopy(id, half, nil); err != nil {
+	if err := s.VerifyReplica(id, half, nil); err != nil {
 		t.Error(err)
 	}
-	if _, _, err := s.Prefix(testID(0, 9), 1); !errors.Is(err, storage.ErrUnknownSegment) {
+	if _, _, err := s.ValidPrefix(testID(0, 9), 1); !errors.Is(err, storage.ErrUnknownSegment) {
 		t.Errorf("no copy: %v", err)
 	}
 }

@@ -34,7 +34,7 @@ func (w *world) leave(url string) *memstore.Store {
 }
 
 // This includes the topic's deletion, and buckets that hold only a manifest. An unreachable bucket does not block others.
-func TestLeftBucketKnowsTheNewestState(t *testing.T) {
+func TestFormerBucketGetsLatestManifest(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
 		topic, deleted := w.topic("orders", 1), w.topic("gone", 1)
@@ -59,7 +59,7 @@ func TestLeftBucketKnowsTheNewestState(t *testing.T) {
 		last := w.record(topic.UID).Owners()[0]
 		w.must(&metadata.AdvanceStart{TopicName: "orders", Topic: topic.UID, Range: last.ID, Start: last.Closed[0].End.Next(), Time: storage.Time(time.Now().UnixNano())})
 		w.await("the first segment forgotten", func() bool { return w.record(topic.UID).Owners()[0].Closed[0].ID.Seq > 0 })
-		if left := names(t, w.store, tiering.OfTopic(cluster, topic.UID)); len(left) > 0 {
+		if left := names(t, w.store, tiering.TopicPrefix(cluster, topic.UID)); len(left) > 0 {
 			t.Fatalf("still there: %v", left)
 		}
 		goOn(w.store)
@@ -73,7 +73,7 @@ func TestLeftBucketKnowsTheNewestState(t *testing.T) {
 		goOn(w.store)
 
 		w.must(&metadata.DeleteTopic{Name: "gone", Nonce: w.nonce(), Time: storage.Time(time.Now().UnixNano())})
-		if err := w.brokers[brokerA].service.Manifests.Farewell(t.Context(), w.record(deleted.UID)); err != nil {
+		if err := w.brokers[brokerA].service.Manifests.WriteTombstone(t.Context(), w.record(deleted.UID)); err != nil {
 			t.Fatal(err)
 		}
 		if m := newest(t, w.store, deleted.UID); m.State != manifest.TopicDeleting {
@@ -83,7 +83,7 @@ func TestLeftBucketKnowsTheNewestState(t *testing.T) {
 }
 
 // An unreachable bucket delays a topic's removal only for a limited time.
-func TestDeletedTopicIsToldLater(t *testing.T) {
+func TestTombstoneIsWrittenAfterBucketRecovers(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -93,11 +93,11 @@ func TestDeletedTopicIsToldLater(t *testing.T) {
 		w.leave("mem:/other")
 		w.store.Inject(memstore.Fault{Kind: memstore.Internal500})
 		w.must(&metadata.DeleteTopic{Name: "orders", Nonce: w.nonce(), Time: storage.Time(time.Now().UnixNano())})
-		farewell := func() error { return w.brokers[brokerA].service.Manifests.Farewell(t.Context(), w.record(topic.UID)) }
+		farewell := func() error { return w.brokers[brokerA].service.Manifests.WriteTombstone(t.Context(), w.record(topic.UID)) }
 		if farewell() == nil {
 			t.Error("it does not wait at all")
 		}
-		if pass(manifests.FarewellMost); farewell() != nil {
+		if pass(manifests.TombstoneTimeout); farewell() != nil {
 			t.Error("it waits for ever")
 		}
 		w.must(&metadata.ForgetTopic{Name: "orders", UID: topic.UID})
@@ -110,7 +110,7 @@ func TestDeletedTopicIsToldLater(t *testing.T) {
 			t.Error("a restore from there would bring a deleted topic back")
 		}
 		w.await("all of it gone", func() bool { return len(names(t, w.store, manifest.Prefix(cluster)+topic.UID.String())) == 0 })
-		if left := names(t, w.store, tiering.OfTopic(cluster, topic.UID)); len(left) > 0 {
+		if left := names(t, w.store, tiering.TopicPrefix(cluster, topic.UID)); len(left) > 0 {
 			t.Errorf("objects of a deleted topic are left: %v", left)
 		}
 	})

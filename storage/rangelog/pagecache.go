@@ -18,8 +18,8 @@ type hotStep struct {
 	at   int64
 }
 
-// wrote starts writeback for each chunk that the write to [pos, end) completed, and evicts the oldest chunks from the page cache. Those are long since on disk, so it does not block.
-func (s *Store) wrote(r *replica, pos, end int64) {
+// trackWriteback starts writeback for each chunk that the write to [pos, end) completed, and evicts the oldest chunks from the page cache. Those are long since on disk, so it does not block.
+func (s *Store) trackWriteback(r *replica, pos, end int64) {
 	first, last := pos/writebackStep, end/writebackStep
 	if first == last {
 		return
@@ -29,13 +29,13 @@ func (s *Store) wrote(r *replica, pos, end int64) {
 		s.hot.steps = append(s.hot.steps, hotStep{r.name, i * writebackStep})
 	}
 	for len(s.hot.steps) > hotBytes/writebackStep {
-		s.hot.steps[0].drop(s.fs)
+		s.hot.steps[0].dropFromCache(s.fs)
 		s.hot.steps = s.hot.steps[1:]
 	}
 }
 
-// drop evicts the chunk from the page cache, if the file still exists.
-func (h hotStep) drop(fs vfs.FS) {
+// dropFromCache evicts the chunk from the page cache, if the file still exists.
+func (h hotStep) dropFromCache(fs vfs.FS) {
 	f, err := fs.Open(h.name)
 	if err != nil {
 		return // removed; reads report any other problem

@@ -13,35 +13,35 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// bring uploads a segment under a new key and records the object in the metadata.
-func (s *Service) bring(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment, p tiering.Policy, file io.ReaderAt, size int64) error {
+// uploadAndRecord uploads a segment under a new key and records the object in the metadata.
+func (s *Service) uploadAndRecord(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment, p tiering.Policy, file io.ReaderAt, size int64) error {
 	// Only a successful command reserves the key. After an unknown outcome, the retry raises the attempt again.
 	claimed, err := s.deps.ControlPlane.Tier(ctx, &metadata.RaiseAttempt{TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Expect: seg.Attempt, Renew: seg.Object != nil})
 	if err != nil {
 		return err
 	}
-	if err := s.deps.Explain(ctx, b, t, claimed); err != nil {
+	if err := s.deps.EnsureManifest(ctx, b, t, claimed); err != nil {
 		return err
 	}
 	end, bytes, digest := claimed.Remaining()
-	out, err := Send(ctx, b, s.Paced(ctx, file), size, Job{
+	out, err := Send(ctx, b, s.Throttle(ctx, file), size, Job{
 		Cluster: s.buckets.Cluster, Name: tiering.Name{Segment: seg.ID, Base: seg.Base, Attempt: claimed.Attempt},
 		End: end, Bytes: int64(bytes), Digest: digest, StorageClass: p.StorageClass,
 	})
 	if err != nil {
 		return err
 	}
-	if err := s.stays(ctx, b, p.Bucket); err != nil {
+	if err := s.checkTargetUnchanged(ctx, b, p.Bucket); err != nil {
 		return err
 	}
-	return s.record(ctx, &metadata.MarkTiered{
+	return s.recordObject(ctx, &metadata.MarkTiered{
 		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Attempt: claimed.Attempt, DataBytes: bytes, Digest: digest,
-		ObjectBytes: uint64(max(out.Bytes, int64(bytes)+1)), Bucket: b.URL, Time: s.topics.Time(),
+		ObjectBytes: uint64(max(out.Bytes, int64(bytes)+1)), Bucket: b.URL, Time: s.topics.Now(),
 	})
 }
 
-// stays returns storage.ErrConflict if tiering was paused or the bucket moved during the upload, because a move may have missed the new object.
-func (s *Service) stays(ctx context.Context, b *buckets.Bucket, url string) error {
+// checkTargetUnchanged returns storage.ErrConflict if tiering was paused or the bucket moved during the upload, because a move may have missed the new object.
+func (s *Service) checkTargetUnchanged(ctx context.Context, b *buckets.Bucket, url string) error {
 	st, err := s.deps.ControlPlane.ReadState(ctx)
 	if err != nil {
 		return err
@@ -53,8 +53,8 @@ func (s *Service) stays(ctx context.Context, b *buckets.Bucket, url string) erro
 	return err
 }
 
-// record proposes the idempotent cmd until it gets a definite result.
-func (s *Service) record(ctx context.Context, cmd *metadata.MarkTiered) error {
+// recordObject proposes the idempotent cmd until it gets a definite result.
+func (s *Service) recordObject(ctx context.Context, cmd *metadata.MarkTiered) error {
 	for {
 		_, err := s.deps.ControlPlane.Tier(ctx, cmd)
 		if !errors.Is(err, storage.ErrUnavailable) && !errors.Is(err, storage.ErrOutcomeUnknown) {
@@ -72,5 +72,5 @@ func (s *Service) Copy(ctx context.Context, b *buckets.Bucket, t *metadata.Topic
 	if err != nil {
 		return err
 	}
-	return s.bring(ctx, b, t, seg, p, file, int64(seg.Object.Bytes))
+	return s.uploadAndRecord(ctx, b, t, seg, p, file, int64(seg.Object.Bytes))
 }

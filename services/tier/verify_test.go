@@ -20,7 +20,7 @@ func (w *world) keyOf(seg *metadata.Segment) string {
 }
 
 // Without store checksums, the whole object is verified before eviction and re-uploaded if corrupt. With them, only the footer is read.
-func TestRottenObjectKeepsItsCopy(t *testing.T) {
+func TestCorruptObjectPreventsEviction(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	for _, sums := range []bool{false, true} {
 		t.Run(fmt.Sprint("checksums ", sums), func(t *testing.T) {
@@ -57,7 +57,7 @@ func TestRottenObjectKeepsItsCopy(t *testing.T) {
 }
 
 // Without a replica, the corruption is only reported.
-func TestRotIsFoundWhileThereIsACopy(t *testing.T) {
+func TestDeepScrubRepairsCorruptObject(t *testing.T) {
 	inv.Covers(t, "INV-T9")
 	bubble(t, func(t *testing.T, w *world) {
 		w.store = memstore.New(memstore.Config{NoChecksums: true})
@@ -86,13 +86,13 @@ func TestRotIsFoundWhileThereIsACopy(t *testing.T) {
 }
 
 // HEAD succeeds for an archived object but GET fails. The status explains this, and eviction resumes once it is readable.
-func TestArchivedObjectKeepsItsCopies(t *testing.T) {
+func TestArchivedObjectPreventsEviction(t *testing.T) {
 	inv.Covers(t, "INV-T16")
 	bubble(t, func(t *testing.T, w *world) {
 		w.scrubs = 10_000 * time.Hour
 		w.policy.LocalAge = tiering.Max(time.Duration(0))
 		w.policy.ProducerExpiry = 0
-		w.store.Inject(memstore.Fault{Kind: memstore.Archived, Op: memstore.Get, Prefix: tiering.Segments(cluster)})
+		w.store.Inject(memstore.Fault{Kind: memstore.Archived, Op: memstore.Get, Prefix: tiering.SegmentPrefix(cluster)})
 		topic := w.topic("orders", 1)
 		w.seal(topic, 0, 2, brokerA, brokerB, brokerC)
 		w.startAll()
@@ -117,10 +117,10 @@ func TestArchivedObjectKeepsItsCopies(t *testing.T) {
 }
 
 // The store rejects one topic's storage class.
-func TestRefusedTopicHoldsUpNoOther(t *testing.T) {
+func TestRejectedTopicDoesNotBlockOthers(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		refused, other := w.topic("refused", 1), w.topic("other", 1)
-		w.store.Inject(memstore.Fault{Kind: memstore.Invalid400, Op: memstore.Put, Prefix: tiering.OfTopic(cluster, refused.UID)})
+		w.store.Inject(memstore.Fault{Kind: memstore.Invalid400, Op: memstore.Put, Prefix: tiering.TopicPrefix(cluster, refused.UID)})
 		for range 3 {
 			w.seal(refused, 0, 2, brokerA)
 		}

@@ -26,7 +26,7 @@ func (w *world) listen() *bytes.Buffer {
 	return &log
 }
 
-func TestBucketRefuses(t *testing.T) {
+func TestDeniedBucketIsLoggedOnce(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		log := w.listen()
 		w.store.Inject(memstore.Fault{Kind: memstore.Denied403})
@@ -40,7 +40,7 @@ func TestBucketRefuses(t *testing.T) {
 }
 
 // The fault is logged once and stays in the status while it lasts. Uploads continue.
-func TestBucketAtFault(t *testing.T) {
+func TestBrokenConditionalPutIsReported(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		log := w.listen()
 		w.store.Inject(memstore.Fault{Kind: memstore.Unconditional, Op: memstore.Put, Prefix: "doctor"})

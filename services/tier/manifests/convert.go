@@ -6,8 +6,8 @@ import (
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 
-// Of converts a topic's metadata to its manifest form.
-func Of(cluster storage.ClusterID, t *metadata.Topic) *manifest.Topic {
+// FromTopic converts a topic's metadata to its manifest form.
+func FromTopic(cluster storage.ClusterID, t *metadata.Topic) *manifest.Topic {
 	m := &manifest.Topic{
 		Cluster: cluster, UID: t.UID, Name: t.Name, MetaVersion: t.MetaVersion, State: manifest.TopicActive, CreateTime: t.CreateTime, Labels: t.Labels,
 		DeletionProtection: t.DeletionProtection, InitialRanges: t.InitialRanges, Policy: t.Policy,

@@ -10,15 +10,15 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// Patience is how long a clone has to object before a broker writes to a bucket.
-const Patience = 10 * time.Second
+// ObjectionPeriod is how long a clone has to object before a broker writes to a bucket.
+const ObjectionPeriod = 10 * time.Second
 
 // Help explains how to resolve ErrTaken.
 const Help = "if the clone is permanently stopped, run `malachi tiering reclaim`; otherwise give this cluster another bucket or prefix (existing objects stay readable); " +
 	"if the bucket was moved here, run `malachi tiering move`"
 
-// Taken returns ErrTaken with Help, as a storage.ErrConflict.
-func Taken(url string) error {
+// TakenError returns ErrTaken with Help, as a storage.ErrConflict.
+func TakenError(url string) error {
 	return fmt.Errorf("bucket %s: %w: %s: %w", url, ErrTaken, Help, storage.ErrConflict)
 }
 
@@ -34,19 +34,19 @@ type ControlPlane interface {
 	SameBucket(ctx context.Context, url, as string) error
 }
 
-// OnRecord returns a Register for one bucket, backed by the cluster metadata.
-func OnRecord(cp ControlPlane, url string) Register { return onRecord{cp, url} }
+// NewRegister returns a Register for one bucket, backed by the cluster metadata.
+func NewRegister(cp ControlPlane, url string) Register { return metadataRegister{cp, url} }
 
-type onRecord struct {
+type metadataRegister struct {
 	cp  ControlPlane
 	url string
 }
 
 // Last implements Register.
-func (r onRecord) Last() tiering.Claim { return r.cp.CachedState().Claim(r.url) }
+func (r metadataRegister) Last() tiering.Claim { return r.cp.CachedState().Claim(r.url) }
 
 // Read implements Register.
-func (r onRecord) Read(ctx context.Context) (tiering.Claim, error) {
+func (r metadataRegister) Read(ctx context.Context) (tiering.Claim, error) {
 	st, err := r.cp.ReadState(ctx)
 	if err != nil {
 		return tiering.Claim{}, err
@@ -55,12 +55,12 @@ func (r onRecord) Read(ctx context.Context) (tiering.Claim, error) {
 }
 
 // Record implements Register.
-func (r onRecord) Record(ctx context.Context, last, next tiering.Claim) error {
+func (r metadataRegister) Record(ctx context.Context, last, next tiering.Claim) error {
 	return r.cp.ClaimBucket(ctx, r.url, last, next)
 }
 
 // Recognise implements Register. The URL may be an alias or a copy of a known bucket.
-func (r onRecord) Recognise(ctx context.Context, there Store) (bool, error) {
+func (r metadataRegister) Recognise(ctx context.Context, there Store) (bool, error) {
 	st, err := r.cp.ReadState(ctx)
 	if err != nil {
 		return false, err

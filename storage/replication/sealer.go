@@ -85,36 +85,36 @@ const (
 	phaseOver
 )
 
-// Pass runs the seal protocol, the only way to seal a segment. With n replicas and a write quorum of q, it probes and fences the replicas, picks the highest end among at least n-q+1 fence responses, replicates it to min(q, responses) replicas, and records it in the metadata. Concurrent or later runs do not depend on its state.
-type Pass struct {
+// Sealer runs the seal protocol, the only way to seal a segment. With n replicas and a write quorum of q, it probes and fences the replicas, picks the highest end among at least n-q+1 fence responses, replicates it to min(q, responses) replicas, and records it in the metadata. Concurrent or later runs do not depend on its state.
+type Sealer struct {
 	set    []storage.BrokerID // n = len(set)
 	q      int
 	reason Reason
 
-	phase    phase
-	waiting  map[storage.BrokerID]bool
-	answered map[storage.BrokerID]bool
-	votes    map[storage.BrokerID]Vote
-	lost     map[storage.BrokerID]bool // could not supply their data; their responses are ignored
-	holders  map[storage.BrokerID]bool
-	outcome  Outcome
-	faults   []string
-	gone     []storage.BrokerID // by an operator; each counts as an empty replica
-	base     Vote
-	patient  bool                      // see WaitForMore
-	waited   bool                      // in this attempt
-	overdue  bool                      // the grace period for fence responses has expired
-	late     map[storage.BrokerID]bool // had not responded to the fence when the end was chosen
-	rules    rules
+	phase         phase
+	waiting       map[storage.BrokerID]bool
+	answered      map[storage.BrokerID]bool
+	votes         map[storage.BrokerID]Vote
+	failedSources map[storage.BrokerID]bool // could not supply their data; their responses are ignored
+	holders       map[storage.BrokerID]bool
+	outcome       Outcome
+	faults        []string
+	declaredLost  []storage.BrokerID // by an operator; each counts as an empty replica
+	base          Vote
+	waitForMore   bool                      // see WaitForMore
+	waited        bool                      // in this attempt
+	overdue       bool                      // the grace period for fence responses has expired
+	late          map[storage.BrokerID]bool // had not responded to the fence when the end was chosen
+	rules         rules
 }
 
-// NewPass returns a Sealer. set and q must come from the segment's metadata, never from the current policy (INV-D11).
-func NewPass(set []storage.BrokerID, q int, reason Reason) *Pass {
-	return &Pass{set: set, q: q, reason: reason}
+// NewSealer returns a Sealer. set and q must come from the segment's metadata, never from the current policy (INV-D11).
+func NewSealer(set []storage.BrokerID, q int, reason Reason) *Sealer {
+	return &Sealer{set: set, q: q, reason: reason}
 }
 
-// quorum returns the number of replicas that intersects every write quorum.
-func (p *Pass) quorum() int {
+// sealQuorum returns the number of replicas that intersects every write quorum.
+func (p *Sealer) sealQuorum() int {
 	if p.rules.off(ruleSealQuorum) {
 		return max(1, len(p.set)-p.q)
 	}
@@ -122,45 +122,45 @@ func (p *Pass) quorum() int {
 }
 
 // WaitForMore makes each attempt wait once (OrderMore) if enough replicas respond to seal but fewer than q. Replicas that return meanwhile make the sealed end more durable. Call it before Begin.
-func (p *Pass) WaitForMore() { p.patient = true }
+func (p *Sealer) WaitForMore() { p.waitForMore = true }
 
-// GiveUp treats replicas that an operator declared permanently lost as empty, and does not contact them. Data that only they held is lost. The outcome is the highest end among the others, or base if there are none. All others must respond, because an offline replica may hold acknowledged data. Call it before Begin.
-func (p *Pass) GiveUp(gone []storage.BrokerID, base storage.Offset) {
-	p.gone, p.base = gone, Vote{End: storage.EndBefore(base)}
+// DeclareLost treats replicas that an operator declared permanently lost as empty, and does not contact them. Data that only they held is lost. The outcome is the highest end among the others, or base if there are none. All others must respond, because an offline replica may hold acknowledged data. Call it before Begin.
+func (p *Sealer) DeclareLost(gone []storage.BrokerID, base storage.Offset) {
+	p.declaredLost, p.base = gone, Vote{End: storage.EndBefore(base)}
 }
 
-// needed returns how many surviving replicas must respond.
-func (p *Pass) needed() int {
-	if len(p.gone) > 0 && !p.rules.off(ruleGoneNeedsRest) {
-		return len(p.rest())
+// requiredResponses returns how many surviving replicas must respond.
+func (p *Sealer) requiredResponses() int {
+	if len(p.declaredLost) > 0 && !p.rules.off(ruleGoneNeedsRest) {
+		return len(p.survivors())
 	}
-	return p.quorum() - len(p.gone)
+	return p.sealQuorum() - len(p.declaredLost)
 }
 
-// rest returns the replicas that were not declared lost.
-func (p *Pass) rest() []storage.BrokerID {
-	return slices.DeleteFunc(slices.Clone(p.set), func(b storage.BrokerID) bool { return slices.Contains(p.gone, b) })
+// survivors returns the replicas that were not declared lost.
+func (p *Sealer) survivors() []storage.BrokerID {
+	return slices.DeleteFunc(slices.Clone(p.set), func(b storage.BrokerID) bool { return slices.Contains(p.declaredLost, b) })
 }
 
 // Begin starts an attempt and returns its first actions.
-func (p *Pass) Begin() []Order {
+func (p *Sealer) Begin() []Order {
 	p.phase, p.waited = phaseAsk, false
 	p.answered, p.votes = map[storage.BrokerID]bool{}, map[storage.BrokerID]Vote{}
-	p.lost, p.holders = map[storage.BrokerID]bool{}, map[storage.BrokerID]bool{}
+	p.failedSources, p.holders = map[storage.BrokerID]bool{}, map[storage.BrokerID]bool{}
 	p.faults = nil
 	if p.reason == ReasonSize || p.reason == ReasonAge || p.reason == ReasonFlush {
 		for _, b := range p.set {
 			p.answered[b] = true
 		}
-		return p.drain()
+		return p.startDrain()
 	}
-	if len(p.rest()) == 0 {
-		return p.fence()
+	if len(p.survivors()) == 0 {
+		return p.startFence()
 	}
-	return p.toAll(OrderAsk, p.rest())
+	return p.broadcast(OrderAsk, p.survivors())
 }
 
-func (p *Pass) toAll(k OrderKind, to []storage.BrokerID) []Order {
+func (p *Sealer) broadcast(k OrderKind, to []storage.BrokerID) []Order {
 	p.waiting = map[storage.BrokerID]bool{}
 	var out []Order
 	for _, b := range to {
@@ -171,7 +171,7 @@ func (p *Pass) toAll(k OrderKind, to []storage.BrokerID) []Order {
 }
 
 // Answered handles a probe response. serving is true if b is the segment's primary, has not restarted, and has a quorum.
-func (p *Pass) Answered(b storage.BrokerID, serving bool) []Order {
+func (p *Sealer) Answered(b storage.BrokerID, serving bool) []Order {
 	if p.phase != phaseAsk || !p.waiting[b] {
 		return nil
 	}
@@ -181,49 +181,49 @@ func (p *Pass) Answered(b storage.BrokerID, serving bool) []Order {
 		p.phase = phaseOver // a response overrides the suspicion (INV-S7)
 		return []Order{{Kind: OrderStop}}
 	}
-	return p.asked()
+	return p.maybeFinishProbe()
 }
 
-func (p *Pass) asked() []Order {
+func (p *Sealer) maybeFinishProbe() []Order {
 	if len(p.waiting) > 0 {
 		return nil
 	}
-	if len(p.answered) < p.needed() { // fence only if a seal quorum is reachable (INV-S6)
-		return p.wait(fmt.Sprintf("%d of %d replicas are reachable, %d are needed", len(p.answered), len(p.set), p.needed()))
+	if len(p.answered) < p.requiredResponses() { // fence only if a seal quorum is reachable (INV-S6)
+		return p.block(fmt.Sprintf("%d of %d replicas are reachable, %d are needed", len(p.answered), len(p.set), p.requiredResponses()))
 	}
-	if p.patient && !p.waited && len(p.answered) < min(p.q, len(p.rest())) {
+	if p.waitForMore && !p.waited && len(p.answered) < min(p.q, len(p.survivors())) {
 		p.phase, p.waited = phaseMore, true
 		return []Order{{Kind: OrderMore}}
 	}
-	return p.drain()
+	return p.startDrain()
 }
 
 // More ends the wait for OrderMore. It probes the missing replicas once more before sealing continues.
-func (p *Pass) More() []Order {
+func (p *Sealer) More() []Order {
 	if p.phase != phaseMore {
 		return nil
 	}
 	p.phase = phaseAsk
-	return p.toAll(OrderAsk, slices.DeleteFunc(p.rest(), func(b storage.BrokerID) bool { return p.answered[b] }))
+	return p.broadcast(OrderAsk, slices.DeleteFunc(p.survivors(), func(b storage.BrokerID) bool { return p.answered[b] }))
 }
 
-func (p *Pass) drain() []Order {
+func (p *Sealer) startDrain() []Order {
 	if !p.answered[p.set[0]] {
-		return p.fence()
+		return p.startFence()
 	}
 	p.phase = phaseDrain
-	return p.toAll(OrderDrain, p.set[:1])
+	return p.broadcast(OrderDrain, p.set[:1])
 }
 
 // Drained continues after the primary has drained or timed out. Both are safe.
-func (p *Pass) Drained(b storage.BrokerID) []Order {
+func (p *Sealer) Drained(b storage.BrokerID) []Order {
 	if p.phase != phaseDrain || !p.waiting[b] {
 		return nil
 	}
-	return p.fence()
+	return p.startFence()
 }
 
-func (p *Pass) fence() []Order {
+func (p *Sealer) startFence() []Order {
 	p.phase, p.overdue, p.late = phaseFence, false, nil
 	var to []storage.BrokerID
 	for _, b := range p.set {
@@ -232,15 +232,15 @@ func (p *Pass) fence() []Order {
 		}
 	}
 	if len(to) == 0 { // all replicas were declared lost
-		return p.choose()
+		return p.chooseEnd()
 	}
-	return p.toAll(OrderFence, to)
+	return p.broadcast(OrderFence, to)
 }
 
 // Voted handles the response of a durably fenced replica.
-func (p *Pass) Voted(b storage.BrokerID, v Vote) []Order {
+func (p *Sealer) Voted(b storage.BrokerID, v Vote) []Order {
 	if p.phase == phaseExtend && p.late[b] {
-		return p.joins(b, v)
+		return p.addLateResponse(b, v)
 	}
 	if p.phase != phaseFence || !p.waiting[b] {
 		return nil
@@ -251,13 +251,13 @@ func (p *Pass) Voted(b storage.BrokerID, v Vote) []Order {
 		p.votes, p.waiting = map[storage.BrokerID]Vote{b: v}, nil
 		p.outcome = Outcome{Vote: v, Holder: b, Votes: 1}
 		p.holders = map[storage.BrokerID]bool{b: true}
-		return p.extended()
+		return p.maybeSeal()
 	}
-	return p.voted()
+	return p.maybeChooseEnd()
 }
 
 // NoVote handles a fence response from a damaged or failed replica, which does not count toward the quorum (INV-S17).
-func (p *Pass) NoVote(b storage.BrokerID, why error) []Order {
+func (p *Sealer) NoVote(b storage.BrokerID, why error) []Order {
 	if p.phase != phaseFence || !p.waiting[b] {
 		return nil
 	}
@@ -266,11 +266,11 @@ func (p *Pass) NoVote(b storage.BrokerID, why error) []Order {
 	if p.rules.off(ruleDamagedNoVote) {
 		p.votes[b] = Vote{}
 	}
-	return p.voted()
+	return p.maybeChooseEnd()
 }
 
 // Unreachable handles a probe or fence request that got no response.
-func (p *Pass) Unreachable(b storage.BrokerID) []Order {
+func (p *Sealer) Unreachable(b storage.BrokerID) []Order {
 	if !p.waiting[b] {
 		return nil
 	}
@@ -278,29 +278,29 @@ func (p *Pass) Unreachable(b storage.BrokerID) []Order {
 	p.faults = append(p.faults, fmt.Sprintf("%s is unreachable", b))
 	switch p.phase {
 	case phaseAsk:
-		return p.asked()
+		return p.maybeFinishProbe()
 	case phaseFence:
-		return p.voted()
+		return p.maybeChooseEnd()
 	}
 	return nil
 }
 
-func (p *Pass) voted() []Order {
-	if len(p.waiting) > 0 && !p.enough() {
+func (p *Sealer) maybeChooseEnd() []Order {
+	if len(p.waiting) > 0 && !p.canSkipStragglers() {
 		return nil
 	}
 	p.late = p.waiting
-	return p.choose()
+	return p.chooseEnd()
 }
 
-// joins handles a fence response that arrives after the end was chosen. The end does not change, but the replica can substitute for one that cannot be extended.
-func (p *Pass) joins(b storage.BrokerID, v Vote) []Order {
+// addLateResponse handles a fence response that arrives after the end was chosen. The end does not change, but the replica can substitute for one that cannot be extended.
+func (p *Sealer) addLateResponse(b storage.BrokerID, v Vote) []Order {
 	delete(p.late, b)
 	p.votes[b] = v
 	switch {
 	case v.End == p.outcome.End && v.Digest == p.outcome.Digest:
 		p.holders[b] = true
-		return p.extended()
+		return p.maybeSeal()
 	case v.End < p.outcome.End:
 		p.waiting[b] = true
 		return []Order{{Kind: OrderExtend, Broker: b, Holder: p.outcome.Holder, Outcome: p.outcome}}
@@ -309,26 +309,26 @@ func (p *Pass) joins(b storage.BrokerID, v Vote) []Order {
 }
 
 // Overdue ends the grace period for fence responses. Sealing then continues as soon as the responders can store the end as durably as the full set could. Late responses are still used. It may be called at any time.
-func (p *Pass) Overdue() []Order {
+func (p *Sealer) Overdue() []Order {
 	if p.phase != phaseFence || p.overdue {
 		return nil
 	}
 	p.overdue = true
-	return p.voted()
+	return p.maybeChooseEnd()
 }
 
-// enough reports whether the grace period is over and the responders both intersect every write quorum and can hold q replicas.
-func (p *Pass) enough() bool {
-	return p.overdue && len(p.votes) >= max(p.needed(), min(p.q, len(p.rest())))
+// canSkipStragglers reports whether the grace period is over and the responders both intersect every write quorum and can hold q replicas.
+func (p *Sealer) canSkipStragglers() bool {
+	return p.overdue && len(p.votes) >= max(p.requiredResponses(), min(p.q, len(p.survivors())))
 }
 
-// choose takes end, size and digest from the fence response with the highest end (INV-S3), and requests that shorter replicas be extended.
-func (p *Pass) choose() []Order {
+// chooseEnd takes end, size and digest from the fence response with the highest end (INV-S3), and requests that shorter replicas be extended.
+func (p *Sealer) chooseEnd() []Order {
 	votes := 0
 	p.outcome = Outcome{}
 	for _, b := range p.set { // in set order, so that ties are deterministic
 		v, ok := p.votes[b]
-		if !ok || p.lost[b] {
+		if !ok || p.failedSources[b] {
 			continue
 		}
 		if votes++; votes == 1 || v.End > p.outcome.End {
@@ -336,8 +336,8 @@ func (p *Pass) choose() []Order {
 		}
 	}
 	p.outcome.Votes = votes
-	if votes < p.needed() {
-		return p.wait(fmt.Sprintf("%d of %d replicas confirmed the fence, %d are needed %v", votes, len(p.set), p.needed(), p.faults))
+	if votes < p.requiredResponses() {
+		return p.block(fmt.Sprintf("%d of %d replicas confirmed the fence, %d are needed %v", votes, len(p.set), p.requiredResponses(), p.faults))
 	}
 	if votes == 0 {
 		p.outcome.Vote = p.base
@@ -349,7 +349,7 @@ func (p *Pass) choose() []Order {
 	for _, b := range p.set {
 		v, ok := p.votes[b]
 		switch {
-		case !ok || p.lost[b]:
+		case !ok || p.failedSources[b]:
 		case v.End == p.outcome.End && v.Digest == p.outcome.Digest:
 			p.holders[b] = true
 		case v.End < p.outcome.End:
@@ -357,14 +357,14 @@ func (p *Pass) choose() []Order {
 			out = append(out, Order{Kind: OrderExtend, Broker: b, Holder: p.outcome.Holder, Outcome: p.outcome})
 		}
 	}
-	if done := p.extended(); done != nil {
+	if done := p.maybeSeal(); done != nil {
 		return done
 	}
 	return out
 }
 
 // Extended records that b durably holds all data below end, with the digest that it computed.
-func (p *Pass) Extended(b storage.BrokerID, end storage.End, digest storage.Digest) []Order {
+func (p *Sealer) Extended(b storage.BrokerID, end storage.End, digest storage.Digest) []Order {
 	if p.phase != phaseExtend || !p.waiting[b] {
 		return nil
 	}
@@ -374,24 +374,24 @@ func (p *Pass) Extended(b storage.BrokerID, end storage.End, digest storage.Dige
 	} else {
 		p.faults = append(p.faults, fmt.Sprintf("the data of %s below %d differs from that of %s", b, end, p.outcome.Holder))
 	}
-	return p.extended()
+	return p.maybeSeal()
 }
 
 // NotExtended handles a failed copy from holder to b. If holderFailed, the holder could not supply valid batches, so its response is discarded and the end is chosen again. Results for a previous holder are ignored.
-func (p *Pass) NotExtended(b, holder storage.BrokerID, holderFailed bool) []Order {
+func (p *Sealer) NotExtended(b, holder storage.BrokerID, holderFailed bool) []Order {
 	if p.phase != phaseExtend || !p.waiting[b] || holder != p.outcome.Holder {
 		return nil
 	}
 	delete(p.waiting, b)
 	p.faults = append(p.faults, fmt.Sprintf("%s could not be extended", b))
 	if holderFailed {
-		p.lost[p.outcome.Holder] = true
-		return p.choose()
+		p.failedSources[p.outcome.Holder] = true
+		return p.chooseEnd()
 	}
-	return p.extended()
+	return p.maybeSeal()
 }
 
-func (p *Pass) extended() []Order {
+func (p *Sealer) maybeSeal() []Order {
 	if len(p.holders) >= min(p.q, p.outcome.Votes) {
 		p.phase = phaseSeal
 		p.outcome.Holders = nil
@@ -405,18 +405,18 @@ func (p *Pass) extended() []Order {
 	if len(p.waiting) > 0 {
 		return nil
 	}
-	return p.wait(fmt.Sprintf("%d replicas hold all data below %d, %d are needed %v",
+	return p.block(fmt.Sprintf("%d replicas hold all data below %d, %d are needed %v",
 		len(p.holders), p.outcome.End, min(p.q, p.outcome.Votes), p.faults))
 }
 
-func (p *Pass) wait(by string) []Order {
+func (p *Sealer) block(by string) []Order {
 	p.phase = phaseWait
 	p.waiting = nil
 	return []Order{{Kind: OrderWait, Blocked: by}}
 }
 
 // Retry starts over after OrderWait, because earlier responses may be stale.
-func (p *Pass) Retry() []Order {
+func (p *Sealer) Retry() []Order {
 	if p.phase != phaseWait {
 		return nil
 	}
@@ -424,15 +424,15 @@ func (p *Pass) Retry() []Order {
 }
 
 // Finish ends the protocol after this or a concurrent seal was recorded.
-func (p *Pass) Finish() {
+func (p *Sealer) Finish() {
 	p.phase = phaseOver
 }
 
 // Over reports whether the protocol has ended.
-func (p *Pass) Over() bool { return p.phase == phaseOver }
+func (p *Sealer) Over() bool { return p.phase == phaseOver }
 
 // Waiting returns the brokers whose answer is outstanding, in the set's order.
-func (p *Pass) Waiting() []storage.BrokerID {
+func (p *Sealer) Waiting() []storage.BrokerID {
 	out := slices.Clone(p.set)
 	return slices.DeleteFunc(out, func(b storage.BrokerID) bool { return !p.waiting[b] })
 }

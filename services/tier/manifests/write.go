@@ -14,9 +14,9 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// Explain makes sure that b has a manifest with seg's range, and with its loss if it has one. A restore needs it to interpret the object, so it must precede the upload. The topic's coordinator has usually written it already; the uploader calls this to avoid depending on another broker.
-func (s *Service) Explain(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment) error {
-	if seg.Loss() == nil && b.Explained.Has(seg.ID.Range) {
+// EnsureManifest makes sure that b has a manifest with seg's range, and with its loss if it has one. A restore needs it to interpret the object, so it must precede the upload. The topic's coordinator has usually written it already; the uploader calls this to avoid depending on another broker.
+func (s *Service) EnsureManifest(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment) error {
+	if seg.Loss() == nil && b.ManifestRanges.Has(seg.ID.Range) {
 		return nil
 	}
 	now, err := s.deps.ControlPlane.ReadTopic(ctx, t.Name)
@@ -26,7 +26,7 @@ func (s *Service) Explain(ctx context.Context, b *buckets.Bucket, t *metadata.To
 	if now.Range(seg.ID.Range) == nil {
 		return fmt.Errorf("manifest of topic %s: the topic was deleted and recreated: %w", t.Name, storage.ErrTopicNotFound)
 	}
-	err = s.writeTo(ctx, b, now)
+	err = s.writeManifest(ctx, b, now)
 	if errors.Is(err, storage.ErrNewerFormat) {
 		return nil // a newer build has written this version
 	}
@@ -36,30 +36,30 @@ func (s *Service) Explain(ctx context.Context, b *buckets.Bucket, t *metadata.To
 	return nil
 }
 
-// writeTo writes t's manifest to b. t must come from a linearizable read.
-func (s *Service) writeTo(ctx context.Context, b *buckets.Bucket, t *metadata.Topic) error {
-	m := Of(s.buckets.Cluster, t)
-	if !slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool { return b.Explained.Has(r.ID) }) {
-		beyond, err := manifest.Beyond(ctx, b, m.Ref())
+// writeManifest writes t's manifest to b. t must come from a linearizable read.
+func (s *Service) writeManifest(ctx context.Context, b *buckets.Bucket, t *metadata.Topic) error {
+	m := FromTopic(s.buckets.Cluster, t)
+	if !slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool { return b.ManifestRanges.Has(r.ID) }) {
+		beyond, err := manifest.HighestAbove(ctx, b, m.Ref())
 		if err != nil {
 			return err
 		}
-		if err := s.overruled(ctx, b, t, beyond); err != nil {
+		if err := s.relinquishIfRolledBack(ctx, b, t, beyond); err != nil {
 			return err
 		}
 	}
 	err := manifest.Write(ctx, b, m)
 	if errors.Is(err, storage.ErrConflict) {
-		return errors.Join(err, s.overruled(ctx, b, t, t.MetaVersion+1))
+		return errors.Join(err, s.relinquishIfRolledBack(ctx, b, t, t.MetaVersion+1))
 	}
 	if err == nil {
-		b.Explained.Add(t)
+		b.ManifestRanges.Add(t)
 	}
 	return err
 }
 
-// overruled relinquishes a bucket whose manifest version is ahead of the topic's, which means that the cluster was rolled back. Restores use the highest version, so they would ignore new manifests. Claims miss this case if no broker restarted after the snapshot.
-func (s *Service) overruled(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, version uint64) error {
+// relinquishIfRolledBack relinquishes a bucket whose manifest version is ahead of the topic's, which means that the cluster was rolled back. Restores use the highest version, so they would ignore new manifests. Claims miss this case if no broker restarted after the snapshot.
+func (s *Service) relinquishIfRolledBack(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, version uint64) error {
 	if version <= t.MetaVersion {
 		return nil
 	}
@@ -67,13 +67,13 @@ func (s *Service) overruled(ctx context.Context, b *buckets.Bucket, t *metadata.
 	if err != nil || now.UID != t.UID || now.MetaVersion >= version { // it has changed since it was read
 		return err
 	}
-	b.GiveUp()
+	b.Relinquish()
 	s.log.ErrorContext(ctx, "stopped writing to the bucket", "bucket", b.URL, "topic", t.Name, "version", now.MetaVersion, "there", version, "reason", claim.ErrTaken, "what_to_do", claim.Help)
-	return claim.Taken(b.URL)
+	return claim.TakenError(b.URL)
 }
 
-// Contradicted relinquishes a bucket if any topic has a newer manifest there than in this cluster. It lets a reclaim fail immediately instead of at the next manifest write. Errors: storage.ErrConflict, storage.ErrUnavailable.
-func (s *Service) Contradicted(ctx context.Context, b *buckets.Bucket) error {
+// CheckRollback relinquishes a bucket if any topic has a newer manifest there than in this cluster. It lets a reclaim fail immediately instead of at the next manifest write. Errors: storage.ErrConflict, storage.ErrUnavailable.
+func (s *Service) CheckRollback(ctx context.Context, b *buckets.Bucket) error {
 	there := map[storage.TopicUID]uint64{}
 	err := objectstore.Each(ctx, b, manifest.Prefix(s.buckets.Cluster), func(o objectstore.Info) error {
 		if r, err := manifest.ParseKey(s.buckets.Cluster, o.Key); err == nil && !r.Topic.IsZero() {
@@ -82,14 +82,14 @@ func (s *Service) Contradicted(ctx context.Context, b *buckets.Bucket) error {
 		return nil
 	})
 	if err != nil {
-		return buckets.Error(err)
+		return buckets.ToStorageError(err)
 	}
 	for uid, version := range there {
 		t := s.topics.Active(uid)
 		if t == nil {
 			continue
 		}
-		if err := s.overruled(ctx, b, t, version); errors.Is(err, claim.ErrTaken) {
+		if err := s.relinquishIfRolledBack(ctx, b, t, version); errors.Is(err, claim.ErrTaken) {
 			return fmt.Errorf("topic %s has newer metadata in %s than in this cluster, so the bucket cannot be reclaimed: %w", t.Name, b.URL, err)
 		} else if err != nil && !errors.Is(err, storage.ErrTopicNotFound) {
 			return err

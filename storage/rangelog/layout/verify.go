@@ -1,4 +1,4 @@
-package folder
+package layout
 
 import (
 	"errors"
@@ -40,8 +40,8 @@ func (d *FileDamage) Error() string {
 // Unwrap returns storage.ErrCorrupt and the reason.
 func (d *FileDamage) Unwrap() []error { return []error{storage.ErrCorrupt, d.Reason} }
 
-// DamageOf converts a corruption error to a *FileDamage. It wraps other errors, such as failed reads.
-func DamageOf(name string, err error) error {
+// AsFileDamage converts a corruption error to a *FileDamage. It wraps other errors, such as failed reads.
+func AsFileDamage(name string, err error) error {
 	var d *segment.Damage
 	switch {
 	case err == nil:
@@ -59,14 +59,14 @@ var ErrKnownDamage = fmt.Errorf("detected before the last restart: %w", storage.
 
 // expected is the state of a segment's file according to the journal.
 type expected struct {
-	noted  bool
-	note   journal.SegmentNote
-	keep   storage.End // end that the file must reach; below the checkpoint if a truncation follows
-	sealed bool
-	end    storage.End // sealed
-	digest storage.Digest
-	gone   bool // a leftover file is ignored
-	seen   bool
+	checkpointed bool
+	checkpoint   journal.SegmentCheckpoint
+	keep         storage.End // end that the file must reach; below the checkpoint if a truncation follows
+	sealed       bool
+	end          storage.End // sealed
+	digest       storage.Digest
+	dropped      bool // a leftover file is ignored
+	seen         bool
 }
 
 // verifier is one run of Verify.
@@ -80,12 +80,12 @@ type verifier struct {
 // Verify checks every batch under segments/ and every commit group that recovery would replay. It is read-only (INV-R6) and does not trust file names. The directory must not be in use. A live segment must match the latest checkpoint; later bytes are ignored. fn, if not nil, is called after each file. The report is valid even on error and lists the damage of each file. Errors: the first *FileDamage, read errors, storage.ErrNewerFormat.
 func Verify(fsys vfs.FS, fn func(name string, so Report)) (Report, error) {
 	v := &verifier{fs: fsys, fn: fn, want: map[storage.SegmentID]*expected{}}
-	here, err := v.journal()
+	here, err := v.readJournal()
 	if err == nil {
-		err = v.walk(SegmentsDir)
+		err = v.verifyDir(SegmentsDir)
 	}
 	if err == nil {
-		v.missing()
+		v.reportMissingFiles()
 	}
 	if err == nil && len(v.r.Damage) > 0 {
 		err = v.r.Damage[0]
@@ -94,30 +94,30 @@ func Verify(fsys vfs.FS, fn func(name string, so Report)) (Report, error) {
 	return v.r, err
 }
 
-// journal reads the groups and learns what each live file must hold.
-func (v *verifier) journal() (here bool, err error) {
+// readJournal reads the groups and learns what each live file must hold.
+func (v *verifier) readJournal() (here bool, err error) {
 	i, err := journal.Inspect(v.fs, JournalDir)
 	if vfs.IsNotExist(err) {
 		return false, nil
 	}
 	if err != nil {
-		return true, DamageOf(JournalDir, err)
+		return true, AsFileDamage(JournalDir, err)
 	}
 	defer func() { err = errors.Join(err, i.Close()) }()
-	for _, n := range i.Note.Segments {
-		v.want[n.ID] = &expected{noted: true, note: n, keep: n.End}
+	for _, n := range i.Checkpoint.Segments {
+		v.want[n.ID] = &expected{checkpointed: true, checkpoint: n, keep: n.End}
 	}
 	err = i.Replay(func(group uint64, k journal.Kind, id storage.SegmentID, data []byte) error {
 		v.r.JournalEntries++
-		if err := v.entry(k, id, data); err != nil {
+		if err := v.verifyEntry(k, id, data); err != nil {
 			return fmt.Errorf("group %d, %s of segment %s: %w", group, k, id, err)
 		}
 		return nil
 	})
-	return true, DamageOf(JournalDir, err)
+	return true, AsFileDamage(JournalDir, err)
 }
 
-func (v *verifier) entry(k journal.Kind, id storage.SegmentID, data []byte) (err error) {
+func (v *verifier) verifyEntry(k journal.Kind, id storage.SegmentID, data []byte) (err error) {
 	w := v.want[id]
 	if w == nil && k != journal.KindCheckpoint {
 		w = &expected{}
@@ -130,7 +130,7 @@ func (v *verifier) entry(k journal.Kind, id storage.SegmentID, data []byte) (err
 	case journal.KindAppend, journal.KindRecovered:
 		var h batch.Header
 		h, err = batch.Verify(data)
-		v.count(&h)
+		v.countBatch(&h)
 	case journal.KindCut:
 		var end storage.End
 		if end, err = journal.ParseCut(data); err == nil {
@@ -140,19 +140,19 @@ func (v *verifier) entry(k journal.Kind, id storage.SegmentID, data []byte) (err
 		w.sealed = true
 		w.end, w.digest, err = journal.ParseSealed(data)
 	case journal.KindDropped:
-		w.gone = true
+		w.dropped = true
 	}
 	return err
 }
 
-func (v *verifier) count(h *batch.Header) {
+func (v *verifier) countBatch(h *batch.Header) {
 	v.r.Batches++
 	v.r.Records += uint64(h.Records)
 	v.r.Bytes += int64(h.Size())
 }
 
-// walk verifies every file below a directory, whatever it is called.
-func (v *verifier) walk(dir string) error {
+// verifyDir verifies every file below a directory, whatever it is called.
+func (v *verifier) verifyDir(dir string) error {
 	entries, err := v.fs.List(dir)
 	if vfs.IsNotExist(err) {
 		return nil
@@ -164,10 +164,10 @@ func (v *verifier) walk(dir string) error {
 		name := path.Join(dir, e.Name)
 		switch {
 		case e.Dir:
-			err = v.walk(name)
+			err = v.verifyDir(name)
 		case path.Ext(name) == tempSuffix, path.Ext(name) == HealSuffix: // left by an interrupted rebuild or repair
 		default:
-			err = v.note(v.file(name))
+			err = v.collectDamage(v.verifyFile(name))
 		}
 		if err != nil {
 			return err
@@ -176,8 +176,8 @@ func (v *verifier) walk(dir string) error {
 	return nil
 }
 
-// note adds a *FileDamage to the report, so that verification continues. It returns any other error.
-func (v *verifier) note(err error) error {
+// collectDamage adds a *FileDamage to the report, so that verification continues. It returns any other error.
+func (v *verifier) collectDamage(err error) error {
 	if d, damaged := errors.AsType[*FileDamage](err); damaged {
 		v.r.Damage = append(v.r.Damage, d)
 		return nil
@@ -185,7 +185,7 @@ func (v *verifier) note(err error) error {
 	return err
 }
 
-func (v *verifier) file(name string) (err error) {
+func (v *verifier) verifyFile(name string) (err error) {
 	f, err := v.fs.Open(name)
 	if err != nil {
 		return fmt.Errorf("open %s: %w", name, err)
@@ -195,17 +195,17 @@ func (v *verifier) file(name string) (err error) {
 	if err != nil {
 		return fmt.Errorf("verify %s: %w", name, err)
 	}
-	id, named := idOf(name)
+	id, named := parseSegmentPath(name)
 	w := v.want[id]
 	if named && w != nil {
 		w.seen = true
-		if w.gone || !w.sealed && !w.noted { // dropped, or opened after the checkpoint and fully in the journal
+		if w.dropped || !w.sealed && !w.checkpointed { // dropped, or opened after the checkpoint and fully in the journal
 			return nil
 		}
 	}
 	h, raw, err := segment.ReadHeader(f)
 	if err != nil {
-		return DamageOf(name, err)
+		return AsFileDamage(name, err)
 	}
 	if !named || h.ID != id {
 		return &FileDamage{name, 0, fmt.Errorf("file name does not match its segment %s", h.ID)}
@@ -213,10 +213,10 @@ func (v *verifier) file(name string) (err error) {
 	v.r.Files++
 	if w != nil && !w.sealed {
 		v.r.Live++
-		err = v.live(name, f, segment.NewTally(h, len(raw)), w)
+		err = v.verifyLive(name, f, segment.NewTally(h, len(raw)), w)
 	} else if w != nil || size > int64(len(raw)) { // a header-only file is left by a failed open
 		v.r.Sealed++
-		err = v.sealed(name, f, size, w)
+		err = v.verifySealed(name, f, size, w)
 	}
 	if err == nil && v.fn != nil {
 		v.fn(name, v.r)
@@ -224,8 +224,8 @@ func (v *verifier) file(name string) (err error) {
 	return err
 }
 
-// idOf is the inverse of FileName.
-func idOf(name string) (storage.SegmentID, bool) {
+// parseSegmentPath is the inverse of FileName.
+func parseSegmentPath(name string) (storage.SegmentID, bool) {
 	dir, base := path.Split(name)
 	rest, inside := strings.CutPrefix(dir, SegmentsDir+"/")
 	seq, ok := parseFileName(base)
@@ -236,36 +236,36 @@ func idOf(name string) (storage.SegmentID, bool) {
 	return storage.SegmentID{Range: r, Seq: seq}, err == nil
 }
 
-// live checks an open segment's file against the latest checkpoint.
-func (v *verifier) live(name string, f vfs.File, t segment.Tally, w *expected) error {
-	if w.note.Damaged {
+// verifyLive checks an open segment's file against the latest checkpoint.
+func (v *verifier) verifyLive(name string, f vfs.File, t segment.Tally, w *expected) error {
+	if w.checkpoint.Damaged {
 		return &FileDamage{name, 0, ErrKnownDamage}
 	}
 	reached := errors.New("reached the end")
 	var err error
 	if t.End < w.keep {
-		err = segment.Scan(f, &t, w.note.Pos, func(h *batch.Header, _ []byte) error {
-			v.count(h)
-			if w.keep < w.note.End && h.End() >= w.keep {
+		err = segment.Scan(f, &t, w.checkpoint.Pos, func(h *batch.Header, _ []byte) error {
+			v.countBatch(h)
+			if w.keep < w.checkpoint.End && h.End() >= w.keep {
 				return reached
 			}
 			return nil
 		})
 	}
 	if err != nil && !errors.Is(err, reached) {
-		return DamageOf(name, err)
+		return AsFileDamage(name, err)
 	}
-	if t.End != w.keep || w.keep == w.note.End && (t.Digest != w.note.Digest || t.Pos != w.note.Pos) {
+	if t.End != w.keep || w.keep == w.checkpoint.End && (t.Digest != w.checkpoint.Digest || t.Pos != w.checkpoint.Pos) {
 		return &FileDamage{name, t.Pos, fmt.Errorf("batches end at %d with digest %016x, but the checkpoint has %d and %016x",
-			t.End, uint64(t.Digest), w.keep, uint64(w.note.Digest))}
+			t.End, uint64(t.Digest), w.keep, uint64(w.checkpoint.Digest))}
 	}
 	return nil
 }
 
-func (v *verifier) sealed(name string, f vfs.File, size int64, w *expected) error {
-	_, t, err := segment.Verify(f, size, func(h *batch.Header, _ []byte) error { v.count(h); return nil })
+func (v *verifier) verifySealed(name string, f vfs.File, size int64, w *expected) error {
+	_, t, err := segment.Verify(f, size, func(h *batch.Header, _ []byte) error { v.countBatch(h); return nil })
 	if err != nil {
-		return DamageOf(name, err)
+		return AsFileDamage(name, err)
 	}
 	v.r.Bytes += size - t.Pos
 	if w != nil && (t.End != w.end || t.Digest != w.digest) {
@@ -275,11 +275,11 @@ func (v *verifier) sealed(name string, f vfs.File, size int64, w *expected) erro
 	return nil
 }
 
-// missing reports segments that the journal expects but that have no file.
-func (v *verifier) missing() {
+// reportMissingFiles reports segments that the journal expects but that have no file.
+func (v *verifier) reportMissingFiles() {
 	var names []string
 	for id, w := range v.want {
-		if !w.seen && !w.gone && (w.noted || w.sealed) {
+		if !w.seen && !w.dropped && (w.checkpointed || w.sealed) {
 			names = append(names, FileName(id))
 		}
 	}

@@ -11,32 +11,32 @@ import (
 	"github.com/malachilog/malachi/tiering/coldread"
 )
 
-// renewMost bounds the rewrite queue. The next scrub finds any overflow.
-const renewMost = 256
+// rewriteQueueSize bounds the rewrite queue. The next scrub finds any overflow.
+const rewriteQueueSize = 256
 
-// Rotted queues an object whose batches are intact but whose header or footer is corrupt. It does not block.
-func (s *Service) Rotted(o coldread.Object) {
+// ScheduleRewrite queues an object whose batches are intact but whose header or footer is corrupt. It does not block.
+func (s *Service) ScheduleRewrite(o coldread.Object) {
 	select {
-	case s.rotten <- o.ID:
+	case s.rewrites <- o.ID:
 	default:
 	}
 }
 
-// renewLoop rewrites queued objects from their own batches under a new key. It needs no local replica, and the old object serves reads until the new one is recorded. The next scrub retries failures.
-func (s *Service) renewLoop(ctx context.Context) {
+// rewriteLoop rewrites queued objects from their own batches under a new key. It needs no local replica, and the old object serves reads until the new one is recorded. The next scrub retries failures.
+func (s *Service) rewriteLoop(ctx context.Context) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case id := <-s.rotten:
-			if err := s.renew(ctx, id); err != nil && ctx.Err() == nil && !errors.Is(err, storage.ErrConflict) {
+		case id := <-s.rewrites:
+			if err := s.rewriteObject(ctx, id); err != nil && ctx.Err() == nil && !errors.Is(err, storage.ErrConflict) {
 				s.log.WarnContext(ctx, "failed to rewrite an object with a corrupt footer; its records are still readable", "segment", id.String(), "error", err)
 			}
 		}
 	}
 }
 
-func (s *Service) renew(ctx context.Context, id storage.SegmentID) error {
+func (s *Service) rewriteObject(ctx context.Context, id storage.SegmentID) error {
 	t := s.topics.Active(id.Range.Topic)
 	if t == nil || s.topics.Paused() {
 		return nil
@@ -45,9 +45,9 @@ func (s *Service) renew(ctx context.Context, id storage.SegmentID) error {
 	if seg == nil || seg.Object == nil || seg.Object.Origin != nil || seg.Outdated() || seg.DeleteTime() != 0 {
 		return nil // not ours, or about to be replaced or deleted
 	}
-	ctx, cancel := context.WithTimeout(ctx, upload.Most)
+	ctx, cancel := context.WithTimeout(ctx, upload.Timeout)
 	defer cancel()
-	b, err := s.buckets.Of(ctx, seg)
+	b, err := s.buckets.ForSegment(ctx, seg)
 	if err != nil {
 		return err
 	}
@@ -58,18 +58,18 @@ func (s *Service) renew(ctx context.Context, id storage.SegmentID) error {
 	return nil
 }
 
-// Suspect requests a re-upload if err shows that the segment's object is corrupt.
-func (s *Service) Suspect(ctx context.Context, seg *metadata.Segment, err error) {
+// HandleReadError requests a re-upload if err shows that the segment's object is corrupt.
+func (s *Service) HandleReadError(ctx context.Context, seg *metadata.Segment, err error) {
 	var damage *coldread.Damage
 	if errors.As(err, &damage) {
-		s.proofs.note(seg, true)
+		s.findings.setCorrupt(seg, true)
 		s.log.ErrorContext(ctx, "an object is damaged", "segment", seg.ID.String(), "object", damage.Key, "position", damage.Pos, "copies", len(seg.Replicas), "error", damage.Reason)
-		s.giveUpObject(ctx, seg)
+		s.requestReupload(ctx, seg)
 	}
 }
 
-// giveUpObject removes a segment's object from the metadata, so that it is uploaded under a new key. It does so only if the local replica is valid; otherwise the bad object may be the only data left.
-func (s *Service) giveUpObject(ctx context.Context, seg *metadata.Segment) {
+// requestReupload removes a segment's object from the metadata, so that it is uploaded under a new key. It does so only if the local replica is valid; otherwise the bad object may be the only data left.
+func (s *Service) requestReupload(ctx context.Context, seg *metadata.Segment) {
 	t, ok := s.topics.CachedTopicByUID(seg.ID.Range.Topic)
 	if !ok || !slices.Contains(seg.Replicas, s.topics.Self) || s.deps.Check(seg) != nil {
 		return

@@ -23,7 +23,7 @@ import (
 // unexplained are the objects of segments in a store whose range no manifest names there.
 func unexplained(t *testing.T, s *memstore.Store) (out []string) {
 	t.Helper()
-	err := objectstore.Each(t.Context(), s, tiering.Segments(cluster), func(o objectstore.Info) error {
+	err := objectstore.Each(t.Context(), s, tiering.SegmentPrefix(cluster), func(o objectstore.Info) error {
 		n, err := tiering.ParseKey(cluster, o.Key)
 		if err != nil {
 			return err
@@ -81,12 +81,12 @@ func TestNoObjectWithoutAManifest(t *testing.T) {
 				defer n.killAll()
 				n.cluster, n.others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.store}
 				n.startAll()
-				plans, err := n.brokers[brokerA].service.Restore.Plans(t.Context(), "mem:/old", cluster, restore.Wanted{})
+				plans, err := n.brokers[brokerA].service.Restore.Plans(t.Context(), "mem:/old", cluster, restore.Options{})
 				if err != nil || len(plans) != len(was) {
 					t.Fatalf("%d of %d topics come back, %v", len(plans), len(was), err)
 				}
 				for _, p := range plans {
-					if _, err := n.brokers[brokerA].service.Restore.Topic(t.Context(), "mem:/old", cluster, p.UID, restore.Wanted{}); err != nil {
+					if _, err := n.brokers[brokerA].service.Restore.Topic(t.Context(), "mem:/old", cluster, p.UID, restore.Options{}); err != nil {
 						t.Fatal(err)
 					}
 					if got := n.brokers[brokerA].batches(n.record(p.UID)); !bytes.Equal(got, was[p.UID]) {
@@ -138,7 +138,7 @@ func TestUploadsWaitForTheirManifest(t *testing.T) {
 }
 
 // The new object holds less than older manifests describe, so the manifest must be written first.
-func TestLossIsExplained(t *testing.T) {
+func TestManifestRecordsLossBeforeUpload(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
 		w.leader = 0

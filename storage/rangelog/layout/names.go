@@ -1,5 +1,5 @@
 // Package layout defines the file layout of a range log and the offline operations on it: verifying a data directory, dumping a segment and rebuilding an index. It has no state or goroutines. Only RebuildIndex and RebuildSealedIndex write, and they replace files atomically.
-package folder
+package layout
 
 import (
 	"fmt"
@@ -34,7 +34,7 @@ func Walk(fsys vfs.FS, fn func(storage.SegmentID)) error {
 		return err
 	}
 	for _, topic := range topics {
-		if err := walk(fsys, topic, fn); err != nil {
+		if err := walkTopicDir(fsys, topic, fn); err != nil {
 			return err
 		}
 	}
@@ -43,10 +43,10 @@ func Walk(fsys vfs.FS, fn func(storage.SegmentID)) error {
 
 // WalkTopic is Walk for the segments of one topic. It looks at no other directory than that topic's.
 func WalkTopic(fsys vfs.FS, topic storage.TopicUID, fn func(storage.SegmentID)) error {
-	return walk(fsys, topic.String(), fn)
+	return walkTopicDir(fsys, topic.String(), fn)
 }
 
-func walk(fsys vfs.FS, topic string, fn func(storage.SegmentID)) error {
+func walkTopicDir(fsys vfs.FS, topic string, fn func(storage.SegmentID)) error {
 	ranges, err := listDirs(fsys, path.Join(SegmentsDir, topic))
 	if err != nil {
 		return err

@@ -15,7 +15,7 @@ import (
 )
 
 // The sweep never deletes objects that the restored topic reads, and the cluster keeps its claim. After adoption the old objects are unreferenced.
-func TestRestoreFromTheOwnPlace(t *testing.T) {
+func TestRestoreFromOwnPrefixAfterRollback(t *testing.T) {
 	inv.Covers(t, "INV-T3", "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -39,16 +39,16 @@ func TestRestoreFromTheOwnPlace(t *testing.T) {
 		if err := a.Reclaim(t.Context(), ""); err != nil {
 			t.Fatal(err)
 		}
-		r, err := a.Restore.Topic(t.Context(), "mem:/", cluster, topic.UID, restore.Wanted{})
+		r, err := a.Restore.Topic(t.Context(), "mem:/", cluster, topic.UID, restore.Options{})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := a.Restore.Topic(t.Context(), "mem:/", cluster, topic.UID, restore.Wanted{}); !errors.Is(err, storage.ErrTopicExists) {
+		if _, err := a.Restore.Topic(t.Context(), "mem:/", cluster, topic.UID, restore.Options{}); !errors.Is(err, storage.ErrTopicExists) {
 			t.Errorf("a second time: %v", err)
 		}
 		whole := func(when string) {
 			t.Helper()
-			if _, err := a.Sweep.Buckets(t.Context(), false); err != nil {
+			if _, err := a.Sweep.SweepBuckets(t.Context(), false); err != nil {
 				t.Errorf("%s: %v", when, err)
 			}
 			if got := back.brokers[brokerB].batches(back.record(r.Plan.State.UID)); !bytes.Equal(got, was) {
@@ -56,7 +56,7 @@ func TestRestoreFromTheOwnPlace(t *testing.T) {
 			}
 		}
 		whole("restored")
-		w.store.Inject(memstore.Fault{Kind: memstore.Throttle503, Op: memstore.Put, Prefix: tiering.Segments(cluster), Skip: 1})
+		w.store.Inject(memstore.Fault{Kind: memstore.Throttle503, Op: memstore.Put, Prefix: tiering.SegmentPrefix(cluster), Skip: 1})
 		for range 2 {
 			if err := a.Restore.Adopt(t.Context(), "orders", nil); err == nil {
 				t.Error("all was copied to a store that throttles")
@@ -74,7 +74,7 @@ func TestRestoreFromTheOwnPlace(t *testing.T) {
 		back.await("all in the bucket", back.tiered)
 
 		back.must(&metadata.DeleteTopic{Name: "orders", Nonce: back.nonce(), Time: storage.Time(time.Now().UnixNano())})
-		if _, err := a.Restore.Topic(t.Context(), "mem:/", cluster, r.Plan.State.UID, restore.Wanted{}); !errors.Is(err, storage.ErrConflict) {
+		if _, err := a.Restore.Topic(t.Context(), "mem:/", cluster, r.Plan.State.UID, restore.Options{}); !errors.Is(err, storage.ErrConflict) {
 			t.Errorf("a topic that was deleted here comes back: %v", err)
 		}
 	})
@@ -94,8 +94,8 @@ func TestBorrowedObjectsStay(t *testing.T) {
 			t.Fatal(err)
 		}
 		was := w.brokers[brokerA].batches(w.record(topic.UID))
-		w.store.Inject(memstore.Fault{Kind: memstore.Throttle503, Op: memstore.Put, Prefix: tiering.Segments(cluster)})
-		r, err := a.Restore.Topic(t.Context(), "mem:/", cluster, topic.UID, restore.Wanted{As: "copy"})
+		w.store.Inject(memstore.Fault{Kind: memstore.Throttle503, Op: memstore.Put, Prefix: tiering.SegmentPrefix(cluster)})
+		r, err := a.Restore.Topic(t.Context(), "mem:/", cluster, topic.UID, restore.Options{As: "copy"})
 		if err == nil {
 			t.Fatal("all was copied to a store that throttles")
 		}

@@ -1,0 +1,97 @@
+package upload
+
+import (
+	"context"
+	"io"
+	"sync"
+	"time"
+
+	"github.com/malachilog/malachi/internal/pause"
+)
+
+const (
+	// minReadRate is the minimum read rate in bytes per second. Each byte is read twice, to verify and to send, so upload throughput is half of it.
+	minReadRate = 32 << 20
+	// catchUpFactor is the read rate as a multiple of the produce rate. Uploads run at twice the produce rate, so a backlog shrinks under any load.
+	catchUpFactor = 4
+	// The limit is recomputed every rateUpdateInterval, and lifted after idleAfter without appends.
+	rateUpdateInterval = time.Second
+	idleAfter          = 10 * time.Second
+	// minDelay is the shortest sleep. Shorter delays accumulate.
+	minDelay = 4 * time.Millisecond
+)
+
+// throttle rate-limits uploads, which compete with producers for CPU and disk. It allows enough to keep up, and lifts the limit when the broker is idle or low on disk space. It ignores produce latency, which mostly reflects the disk and would starve uploads on a slow one.
+type throttle struct {
+	appended func() uint64 // bytes of records written here so far
+	room     func() uint64 // disk space to free, in bytes
+	now      func() time.Time
+
+	mu           sync.Mutex
+	updatedAt    time.Time
+	seen         uint64
+	lastAppendAt time.Time // as observed by updateRate
+	speed        float64   // smoothed produce rate, in bytes per second
+	limit        float64   // bytes per second for all uploads; 0 is unlimited
+	nextFree     time.Time // when earlier reservations end
+}
+
+// reserve accounts for reading n bytes and returns how long to wait first.
+func (p *throttle) reserve(n int) time.Duration {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	now := p.now()
+	if now.Sub(p.updatedAt) >= rateUpdateInterval {
+		p.updateRate(now)
+	}
+	if p.limit == 0 {
+		return 0
+	}
+	if p.nextFree.Before(now) {
+		p.nextFree = now
+	}
+	wait := p.nextFree.Sub(now)
+	p.nextFree = p.nextFree.Add(time.Duration(float64(n) / p.limit * float64(time.Second)))
+	if wait < minDelay {
+		return 0
+	}
+	return wait
+}
+
+// updateRate recomputes the limit from the recent produce rate. Called with mu held.
+func (p *throttle) updateRate(now time.Time) {
+	total := p.appended()
+	speed := float64(total-p.seen) / now.Sub(p.updatedAt).Seconds()
+	if total != p.seen {
+		p.lastAppendAt = now
+	}
+	p.speed += (speed - p.speed) / 4
+	p.updatedAt, p.seen = now, total
+	p.limit = max(minReadRate, catchUpFactor*max(speed, p.speed))
+	if now.Sub(p.lastAppendAt) >= idleAfter || p.room() > 0 {
+		p.limit = 0
+	}
+}
+
+// throttledReader rate-limits reads of a file. It holds a context because it lives for one upload.
+type throttledReader struct {
+	ctx      context.Context
+	file     io.ReaderAt
+	throttle *throttle
+}
+
+// Throttle wraps file so that reads share the upload rate limit and fail once ctx is done.
+func (s *Service) Throttle(ctx context.Context, file io.ReaderAt) io.ReaderAt {
+	return throttledReader{ctx, file, &s.throttle}
+}
+
+// ReadAt implements io.ReaderAt.
+func (r throttledReader) ReadAt(b []byte, off int64) (int, error) {
+	if d := r.throttle.reserve(len(b)); d > 0 {
+		_ = pause.For(r.ctx, d)
+	}
+	if r.ctx.Err() != nil {
+		return 0, context.Cause(r.ctx)
+	}
+	return r.file.ReadAt(b, off)
+}
