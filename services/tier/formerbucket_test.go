@@ -93,7 +93,9 @@ func TestTombstoneIsWrittenAfterBucketRecovers(t *testing.T) {
 		w.leave("mem:/other")
 		w.store.Inject(memstore.Fault{Kind: memstore.Internal500})
 		w.must(&metadata.DeleteTopic{Name: "orders", Nonce: w.nonce(), Time: storage.Time(time.Now().UnixNano())})
-		farewell := func() error { return w.brokers[brokerA].service.Manifests.WriteTombstone(t.Context(), w.record(topic.UID)) }
+		farewell := func() error {
+			return w.brokers[brokerA].service.Manifests.WriteTombstone(t.Context(), w.record(topic.UID))
+		}
 		if farewell() == nil {
 			t.Error("it does not wait at all")
 		}

@@ -133,13 +133,7 @@ func (s *Store) install(ctx context.Context, id storage.SegmentID, want Recorded
 			return err
 		}
 		defer r.unlockAdmin()
-		if err := s.await(ctx, func(done func(error)) error { return s.queueDrop(r, done) }); err != nil {
-			return err
-		}
-		if err := s.waitFor(ctx, r, func() bool { return r.endApplied }); err != nil {
-			return err
-		}
-		if err := s.closeReplica(r); err != nil {
+		if err := s.dropLive(ctx, r); err != nil {
 			return err
 		}
 	}

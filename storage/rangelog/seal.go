@@ -215,7 +215,7 @@ func (s *Store) seal(ctx context.Context, r *replica, end storage.End, digest st
 		return err
 	}
 	if again {
-		return s.endSeal(ctx, r)
+		return s.closeWhenApplied(ctx, r)
 	}
 	queued := false
 	defer func() {
@@ -240,7 +240,7 @@ func (s *Store) seal(ctx context.Context, r *replica, end storage.End, digest st
 	if err != nil {
 		return err
 	}
-	return s.endSeal(ctx, r)
+	return s.closeWhenApplied(ctx, r)
 }
 
 func (s *Store) queueSealed(r *replica, end storage.End, digest storage.Digest, done func(error)) error {
@@ -317,8 +317,8 @@ func (s *Store) queueCut(r *replica, t segment.Tally, done func(error)) error {
 	return err
 }
 
-// endSeal waits until the sealed entry is applied, then closes the replica.
-func (s *Store) endSeal(ctx context.Context, r *replica) error {
+// closeWhenApplied waits until the sealed or dropped entry is applied, then closes the replica.
+func (s *Store) closeWhenApplied(ctx context.Context, r *replica) error {
 	if err := s.waitFor(ctx, r, func() bool { return r.endApplied }); err != nil {
 		return err
 	}
@@ -415,16 +415,18 @@ func (s *Store) drop(ctx context.Context, id storage.SegmentID) error {
 		return err
 	}
 	defer r.unlockAdmin()
-	if err := s.await(ctx, func(done func(error)) error { return s.queueDrop(r, done) }); err != nil {
-		return err
-	}
-	if err := s.waitFor(ctx, r, func() bool { return r.endApplied }); err != nil {
-		return err
-	}
-	if err := s.closeReplica(r); err != nil {
+	if err := s.dropLive(ctx, r); err != nil {
 		return err
 	}
 	return s.removeFile(id)
+}
+
+// dropLive journals the drop of a live replica, waits until it is applied, and closes the replica. The caller holds admin and removes or replaces the file.
+func (s *Store) dropLive(ctx context.Context, r *replica) error {
+	if err := s.await(ctx, func(done func(error)) error { return s.queueDrop(r, done) }); err != nil {
+		return err
+	}
+	return s.closeWhenApplied(ctx, r)
 }
 
 func (s *Store) queueDrop(r *replica, done func(error)) error {

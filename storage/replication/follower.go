@@ -153,9 +153,6 @@ func (f *Follower) Appended(end storage.End, bytes int64) {
 
 func (f *Follower) newestMark() mark { return f.marks[(f.head+f.n+followerMarks-1)%followerMarks] }
 
-// Opened tells that the replica has confirmed the opening of the segment, as an OK, Gap or Busy does too: from then on an Unknown is final.
-func (f *Follower) Opened() { f.opened = true }
-
 // Send returns the offsets to replicate next. ok is false if there are none, too many calls are in flight, or the follower is paused or gone. It changes no state; the caller reports what it sent with Sent.
 func (f *Follower) Send() (from storage.Offset, to storage.End, ok bool) {
 	if f.gone != nil || f.paused || f.calls >= f.limits.Calls || f.cursor >= f.next {
@@ -281,9 +278,6 @@ func (f *Follower) updateLag() {
 func (f *Follower) RetainFrom() (storage.Offset, bool) {
 	return f.confirmed.Next(), f.gone == nil && !f.behind
 }
-
-// Confirmed is the highest end that the replica has returned as OK.
-func (f *Follower) Confirmed() storage.End { return f.confirmed }
 
 // Behind reports whether the follower has left the live path and catches up from the log.
 func (f *Follower) Behind() bool { return f.gone == nil && f.behind }

@@ -171,8 +171,6 @@ func (s *script) doFollower(what string, a args) (string, error) {
 		f = s.follower
 	case "appended":
 		f.Appended(a.end(0), int64(a.n(1)))
-	case "opened":
-		f.Opened()
 	case "sent": // name end
 		from, _, ok := f.Send()
 		if !ok {
@@ -194,7 +192,7 @@ func (s *script) doFollower(what string, a args) (string, error) {
 var verdictNames = map[Verdict]string{VerdictCount: "counts; ", VerdictShip: "again; ", VerdictPause: "pause; ", VerdictGone: "gone; "}
 
 func describe(f *Follower) string {
-	out := fmt.Sprintf("confirmed %d", f.Confirmed())
+	out := fmt.Sprintf("confirmed %d", f.confirmed)
 	switch from, to, ok := f.Send(); {
 	case f.Gone() != nil:
 		out += ", gone: " + f.Gone().Error()

@@ -430,9 +430,3 @@ func (p *Sealer) Finish() {
 
 // Over reports whether the protocol has ended.
 func (p *Sealer) Over() bool { return p.phase == phaseOver }
-
-// Waiting returns the brokers whose answer is outstanding, in the set's order.
-func (p *Sealer) Waiting() []storage.BrokerID {
-	out := slices.Clone(p.set)
-	return slices.DeleteFunc(out, func(b storage.BrokerID) bool { return !p.waiting[b] })
-}

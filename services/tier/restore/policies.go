@@ -85,13 +85,6 @@ func (s *Service) restorePolicyOf(ctx context.Context, url string, cluster stora
 	return err
 }
 
-func (r *Restorable) addNote(text string) {
-	if r.Note != "" {
-		text = r.Note + "; " + text
-	}
-	r.Note = text
-}
-
 // findMissingPolicy returns the named policy from all, unless the cluster already has it.
 func findMissingPolicy(st *root.State, all []manifest.Policy, name string) []manifest.Policy {
 	i := slices.IndexFunc(all, func(p manifest.Policy) bool { return p.Name == name })

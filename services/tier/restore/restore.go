@@ -226,19 +226,19 @@ func readGroups(ctx context.Context, b objectstore.Bucket, m *manifest.Topic, r 
 	g, note, err := manifest.NewestGroups(ctx, b, m.Cluster, m.UID)
 	switch {
 	case err == nil:
-		r.add(note)
+		r.addNote(note)
 		return g.Groups, nil
 	case errors.Is(err, objectstore.ErrNotFound):
 		return nil, nil
 	case errors.Is(err, storage.ErrCorrupt), errors.Is(err, storage.ErrNewerFormat):
-		r.add("its consumer groups cannot be restored: " + err.Error())
+		r.addNote("its consumer groups cannot be restored: " + err.Error())
 		return nil, nil
 	}
 	return nil, err
 }
 
-// add appends a warning to r.Note.
-func (r *Restorable) add(note string) {
+// addNote appends a warning to r.Note.
+func (r *Restorable) addNote(note string) {
 	if r.Note != "" && note != "" {
 		r.Note += "; "
 	}
@@ -261,7 +261,7 @@ func (s *Service) importTopic(ctx context.Context, t *metadata.Topic, ranges []*
 		return err
 	}
 	r.Plan.Groups = slices.DeleteFunc(r.Plan.Groups, func(g manifest.GroupPosition) bool { return refused[g.Name] })
-	r.add(fmt.Sprintf("%d of its consumer groups were not restored; %v", len(refused), first))
+	r.addNote(fmt.Sprintf("%d of its consumer groups were not restored; %v", len(refused), first))
 	return nil
 }
 
