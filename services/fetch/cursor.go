@@ -97,9 +97,7 @@ func (s *Service) readEnd(ctx context.Context, r *metadata.Range) (storage.End, 
 	return end, s.blocked(r, err)
 }
 
-// checkEnd judges position p of f, at which nothing could be read. The end that
-// was seen may be from the cache or from a deposed primary, so it is read again
-// before the position is refused.
+// checkEnd returns BEYOND_END if position p of f is past its range's end. seen may come from the cache or a deposed primary, so the end is reread before the position is rejected.
 func (s *Service) checkEnd(
 	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, p *frontier.Position, seen storage.End,
 ) error {

@@ -13,13 +13,12 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// delivered moves a cursor to where its reader stands within the page behind it. All batches of that page are of ranges that the cursor names, so a slice says which range is
-// meant, also when another one has followed since. A batch may name a narrower slice than its range has: the one that it was cut for.
+// delivered advances a cursor by the records delivered from the page that follows it. That page has only ranges of the cursor, so a slice identifies its range even after a later split. A batch's slice may be narrower than its range's.
 func delivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) error {
 	if len(had) > frontier.MaxPositions {
 		return fmt.Errorf("%d ranges were delivered from: %w", len(had), frontier.ErrMalformed)
 	}
-	gone := slices.ContainsFunc(f.Positions, func(p frontier.Position) bool { return t.Range(p.Range) == nil }) // its reader is told that it was lost, wherever it stands
+	gone := slices.ContainsFunc(f.Positions, func(p frontier.Position) bool { return t.Range(p.Range) == nil }) // a range lost in a restore is reported at any offset
 	for _, d := range had {
 		key := d.GetSlice()
 		named := storage.Slice{Prefix: key.GetPrefix(), Depth: uint8(min(key.GetDepth(), math.MaxUint8))}
@@ -35,7 +34,7 @@ func delivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) err
 		case i >= 0:
 			f.Positions[from+i].Offset = max(f.Positions[from+i].Offset, storage.Offset(d.GetOffset()))
 		case !gone:
-			return fmt.Errorf("records were delivered from a range that it does not name, with slice %s: %w", named, frontier.ErrMalformed)
+			return fmt.Errorf("delivered slice %s matches no range of the cursor: %w", named, frontier.ErrMalformed)
 		}
 	}
 	if err := f.CheckPart(); err != nil {
@@ -44,9 +43,7 @@ func delivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) err
 	return f.Fit(metadata.Lineage{Topic: t})
 }
 
-// applyDelivered is delivered for a cursor that goes back to the client. An
-// offset past the end would skip later records. The check is bounded, because
-// an unavailable range must not keep a consumer from saving its position.
+// applyDelivered is advanceByDelivered for a cursor that is returned to the client. An offset past the end would skip later records. The check has a timeout, so that an unavailable range cannot prevent saving a position.
 func (s *Service) applyDelivered(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) error {
 	if err := delivered(t, f, had); err != nil {
 		return badCursor(err)

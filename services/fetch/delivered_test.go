@@ -11,7 +11,7 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// TestWithinAPage: who stops within a page is told only of gaps in what is left of it, with the right count, and goes on exactly there.
+// A consumer that stops within a page resumes exactly there, and sees only the remaining gaps.
 func TestWithinAPage(t *testing.T) {
 	inv.Covers(t, "INV-C4")
 	f := newFakes(t)
@@ -68,7 +68,7 @@ func TestWithinAPage(t *testing.T) {
 	}
 }
 
-// TestPagesKeepToTheirCursor: a page has nothing of ranges that the cursor before it does not name, so that offsets within it can't be taken for another range's.
+// A page has only ranges of the preceding cursor, so its offsets are unambiguous.
 func TestPagesKeepToTheirCursor(t *testing.T) {
 	inv.Covers(t, "INV-C11")
 	uid := storage.TopicUID{9}

@@ -25,18 +25,18 @@ const (
 	maxRecords     = 100_000
 	defaultBytes   = 1 << 20
 	maxBytes       = 8 << 20
-	// maxValues ends a page of json payloads: a value takes many times its bytes to build.
+	// maxValues limits the JSON values per page, because each takes many times its size in memory.
 	maxValues = 1 << 19
 	maxWait   = time.Minute
-	// grace is what a fetch may take beyond its wait before it fails: it progresses or fails, it never hangs.
+	// grace is how long a fetch may exceed its wait before it fails.
 	grace = 10 * time.Second
-	// blockedGrace is how long a fetch that finds nothing but a range between two segments waits for the next one, whatever its wait.
+	// blockedGrace is the minimum wait for a blocked range, such as one between segments, if the page is empty.
 	blockedGrace = 2 * time.Second
-	// behindGrace is how long a page that holds something waits for records that are committed and not yet written.
+	// behindGrace is how long a non-empty page waits for committed records that are not readable yet.
 	behindGrace = 100 * time.Millisecond
-	// silentAfter is how long a broker may take to say that it cannot be read from; then it counts as one that does not answer.
+	// silentAfter is how long a broker may take to fail before it counts as unresponsive.
 	silentAfter = 500 * time.Millisecond
-	// lookAgain is how long a fetch waits for a range of which it does not know how far it is. Where it knows, it is woken.
+	// lookAgain is the polling interval for ranges that do not notify the fetch.
 	lookAgain = time.Second
 
 	defaultHeartbeat = 10 * time.Second
@@ -50,19 +50,19 @@ type Topics interface {
 	// CheckContact fails if this broker has lost contact with the metadata leader of a topic.
 	CheckContact(name string) error
 	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
-	// Changed returns a channel that has a token after each change of the topic's record, until done is called.
+	// Changed returns a channel that is signaled after each change of the topic's metadata, until done is called.
 	Changed(uid storage.TopicUID) (changed <-chan struct{}, done func())
 }
 
-// Replicas reads segments, wherever their copies are: see replica.Router.
+// Replicas reads segments from any broker or from object storage.
 type Replicas interface {
 	Read(ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, storage.End, error)
 	Committed(ctx context.Context, seg *metadata.Segment) (storage.End, error)
-	// Latest is Committed behind a quorum contact that began after the call.
+	// Latest is Committed, confirmed by a quorum after the call began.
 	Latest(ctx context.Context, seg *metadata.Segment) (storage.End, error)
 	OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error)
 	Watch(seg *metadata.Segment, beyond storage.End, c chan<- struct{}) (cancel func())
-	// Grown reports whether an open segment that is watched may have something at an offset, without a call.
+	// Grown reports, without an RPC, whether a watched open segment may have data at an offset.
 	Grown(seg *metadata.Segment, at storage.Offset) bool
 }
 
@@ -71,16 +71,15 @@ type Deps struct {
 	Self     storage.BrokerID
 	Topics   Topics
 	Replicas Replicas
-	// API returns the base URL of another broker's API, or nothing; Servers those of all. Nil: nobody is told of other brokers.
+	// API returns a broker's base URL, or "", and Servers those of all brokers. If nil, responses do not mention other brokers.
 	API     func(storage.BrokerID) string
 	Servers func() []string
-	// Blocked says what a range waits for, or nothing.
+	// Blocked returns the reason why a range is blocked, or "".
 	Blocked func(storage.RangeID) string
 	// Closing is closed when the broker drains: waits and streams end.
 	Closing <-chan struct{}
 	Now     func() time.Time
-	// Observe, if not nil, is called per page with its topic, what it held, how long it took, and what kept it from being read. Of pages with
-	// records the wait for them does not count.
+	// Observe, if not nil, is called for each page or failed fetch. For pages with records, took excludes the long-poll wait.
 	Observe func(topic storage.TopicUID, records, bytes int, took time.Duration, err error)
 	// Trace, if not nil, is called with the first batch of each page that has one. It must not keep the batch.
 	Trace func(topic storage.TopicUID, b []byte, began time.Time)
@@ -105,7 +104,7 @@ type request struct {
 	wait      time.Duration
 	failOnGap bool
 	wantTail  bool
-	end       *frontier.Frontier // where the topic is taken to end; nil: where it does
+	end       *frontier.Frontier // where to stop reading; nil for no limit
 	part      Part
 }
 
@@ -163,7 +162,7 @@ func (s *Service) Fetch(ctx context.Context, req *v1.FetchRequest) (*v1.FetchRes
 	return s.page(ctx, t, &f, r)
 }
 
-// page reads a page, and tells of pages that cannot be read. That a caller has gone is no failure.
+// page reads a page and advances f on success. It reports failures other than cancellation to Observe.
 func (s *Service) page(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, r request) (*v1.FetchResponse, error) {
 	began := time.Now()
 	var page *v1.FetchResponse
@@ -181,14 +180,14 @@ func (s *Service) page(ctx context.Context, t *metadata.Topic, f *frontier.Front
 	return page, err
 }
 
-// readPage reads once, and waits and reads again while there is nothing. It progresses or fails within the wait and a grace.
+// readPage long-polls until there is a page, the wait expires, or it fails. It returns within the wait plus grace.
 func (s *Service) readPage(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, r request) (*v1.FetchResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, r.wait+grace)
 	defer cancel()
 	waiting, over := time.NewTimer(r.wait), time.Now().Add(r.wait)
 	defer waiting.Stop()
 	patient := false // a range is blocked, and its grace has begun
-	// Who waits anyway asks no other broker about a range of which it is known that it had nothing new a moment ago: it is woken by what comes.
+	// A long poll skips remote ranges that recently had no new data, because their watches will wake it.
 	for waited := r.wait >= lookAgain; ; {
 		// Watch before reading: what arrives in between wakes the wait.
 		w, t, err := s.watchLatest(t, f, r.wait > 0 || patient)
@@ -247,7 +246,7 @@ func (s *Service) readPage(ctx context.Context, t *metadata.Topic, f *frontier.F
 	}
 }
 
-// bound is the offset at which reading on from p ends.
+// bound returns the offset at which reading from p must stop.
 func (r *request) bound(t *metadata.Topic, p frontier.Position) storage.Offset {
 	if r.end == nil {
 		return storage.MaxOffset + 1
@@ -255,12 +254,12 @@ func (r *request) bound(t *metadata.Topic, p frontier.Position) storage.Offset {
 	return r.end.Bound(p, metadata.Lineage{Topic: t})
 }
 
-// reached reports whether a reader stands at the end that he has set.
+// reached reports whether f has reached the request's end.
 func (r *request) reached(t *metadata.Topic, f *frontier.Frontier) bool {
 	return r.end != nil && !slices.ContainsFunc(f.Positions, func(p frontier.Position) bool { return p.Offset < r.bound(t, p) })
 }
 
-// catchUp adds to a page what is committed and a moment later also written, so that a reader finds what was acknowledged before it asked.
+// catchUp briefly waits for committed records to become readable and adds them, so that the page includes writes acknowledged before the fetch.
 func (s *Service) catchUp(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *builder) error {
 	var w watched
 	s.watchSegments(&w, t, f)
@@ -274,7 +273,7 @@ func (s *Service) catchUp(ctx context.Context, t *metadata.Topic, f *frontier.Fr
 		}
 		select {
 		case <-w.records:
-		case <-over.C: // the page is good as it is, and the cursor goes on behind it
+		case <-over.C: // the page is valid, and the cursor resumes after it
 			return nil
 		case <-ctx.Done():
 			return ctx.Err()
@@ -282,7 +281,7 @@ func (s *Service) catchUp(ctx context.Context, t *metadata.Topic, f *frontier.Fr
 	}
 }
 
-// await reports whether it is worth reading again.
+// await blocks until there may be new data (true) or the wait is over (false).
 func (s *Service) await(ctx context.Context, part *Part, w watched, waiting *time.Timer, again time.Duration) (bool, error) {
 	look := time.NewTimer(again)
 	defer look.Stop()
@@ -299,7 +298,7 @@ func (s *Service) await(ctx context.Context, part *Part, w watched, waiting *tim
 				return false, nil
 			}
 		case <-waiting.C:
-			waiting.Reset(0) // it stays over
+			waiting.Reset(0) // keep the timer expired
 			return false, nil
 		case <-s.deps.Closing:
 			return false, nil
@@ -309,7 +308,7 @@ func (s *Service) await(ctx context.Context, part *Part, w watched, waiting *tim
 	}
 }
 
-// told reports whether each range that is read tells by itself when it grows: this broker takes its records, or has asked who does.
+// told reports whether new records in any of f's ranges will wake the fetch, because this broker is the primary or has a watch there.
 func (s *Service) told(t *metadata.Topic, f *frontier.Frontier) bool {
 	return !slices.ContainsFunc(f.Positions, func(p frontier.Position) bool {
 		r := t.Range(p.Range)
@@ -317,7 +316,7 @@ func (s *Service) told(t *metadata.Topic, f *frontier.Frontier) bool {
 	})
 }
 
-// watched are the wake-ups of one wait.
+// watched holds the subscriptions of one long poll.
 type watched struct {
 	records chan struct{}
 	topic   <-chan struct{}
@@ -377,8 +376,7 @@ func (s *Service) finish(t *metadata.Topic, f *frontier.Frontier, b *builder) (*
 	return b.out, nil
 }
 
-// emptyPage is the answer when nothing came. At the tail it says so only if it knows: the record of the topic was read anew after the request,
-// and every range's primary had a quorum contact that began after it (INV-C13).
+// emptyPage builds a response without records. It claims to be at the tail only after rereading the metadata and confirming each range's end with a quorum (INV-C13).
 func (s *Service) emptyPage(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *builder) (*v1.FetchResponse, error) {
 	if b.req.wantTail && b.req.end != nil {
 		tail := b.req.reached(t, f)
@@ -395,7 +393,7 @@ func (s *Service) emptyPage(ctx context.Context, t *metadata.Topic, f *frontier.
 	return s.finish(t, f, b)
 }
 
-// near is the base URL of the broker that is primary of most ranges that are read, or nothing if none has more of them than this one.
+// near returns the base URL of the broker that is primary for the most of f's ranges, or "" if none has more than this one.
 func (s *Service) near(t *metadata.Topic, f *frontier.Frontier) string {
 	if s.deps.API == nil {
 		return ""

@@ -199,7 +199,7 @@ func (f powerless) Read(ctx context.Context, seg *metadata.Segment, from storage
 	return nil, 0, fmt.Errorf("broker 2 does not answer: %w", storage.ErrUnavailable)
 }
 
-// TestOneBrokerIsWaitedForOnce: a broker that does not answer holds up the ranges of others once, however many it has.
+// An unresponsive broker delays a fetch once, however many ranges it has.
 func TestOneBrokerIsWaitedForOnce(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	synctest.Test(t, func(t *testing.T) {
@@ -228,7 +228,6 @@ func TestOneBrokerIsWaitedForOnce(t *testing.T) {
 	})
 }
 
-// TestWaitOverARoll: that a range was between two segments for a moment makes the wait of a reader neither longer nor an error.
 func TestWaitOverARoll(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFakes(t)
@@ -246,8 +245,7 @@ func TestWaitOverARoll(t *testing.T) {
 	})
 }
 
-// TestMissingObjectIsTold: an object that its bucket does not have, though the record read anew still names it, is an error that is not tried again. One
-// that the record has left behind is looked for where that says now, and a copy that may come back is waited for.
+// The error is final only if the current metadata still has the object and no replica can return.
 func TestMissingObjectIsTold(t *testing.T) {
 	inv.Covers(t, "INV-C3")
 	with := func(t *testing.T, attempt uint32) *fakes {
@@ -344,7 +342,6 @@ func TestTailIsClaimedOnlyWhenKnown(t *testing.T) {
 	})
 }
 
-// TestCursorOfRangesNotHeardOf: a cursor leads on at a broker that has not applied the split yet.
 func TestCursorOfRangesNotHeardOf(t *testing.T) {
 	f := newFakes(t)
 	before := f.topic
@@ -365,7 +362,6 @@ func TestCursorOfRangesNotHeardOf(t *testing.T) {
 	}
 }
 
-// TestLatestIsOfTheRecordAsItIsNow: a broker that was away does not take what it knows for the end of the topic.
 func TestLatestIsOfTheRecordAsItIsNow(t *testing.T) {
 	inv.Covers(t, "INV-C13")
 	f := newFakes(t)
@@ -383,8 +379,7 @@ func TestLatestIsOfTheRecordAsItIsNow(t *testing.T) {
 	}
 }
 
-// TestTimeBehindWhatIsNotCommitted: who begins at a time begins with what is committed, though the primary's copy has more: that may be given up, and other records take its
-// place.
+// Uncommitted records on the primary may be discarded and their offsets reused.
 func TestTimeBehindWhatIsNotCommitted(t *testing.T) {
 	f := newFakes(t)
 	f.add(t, 3)
@@ -460,7 +455,7 @@ func TestPagesCutBatches(t *testing.T) {
 	}
 }
 
-// TestDamageIsTold: a batch that does not verify is a typed error, and what was read before it is delivered first.
+// Records before the corrupt batch are delivered first.
 func TestDamageIsTold(t *testing.T) {
 	f := newFakes(t)
 	f.add(t, 1)
@@ -475,7 +470,7 @@ func TestDamageIsTold(t *testing.T) {
 	}
 }
 
-// TestWaitingReaderMakesNoCalls: who waits reads a range again only when it has grown.
+// A long poll rereads a range only after it has grown.
 func TestWaitingReaderMakesNoCalls(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	synctest.Test(t, func(t *testing.T) {
@@ -502,7 +497,7 @@ func TestWaitingReaderMakesNoCalls(t *testing.T) {
 	})
 }
 
-// TestPagesOfJSON: a page of json payloads ends where it would take too long to build or too much memory, and the cursor goes on behind it. One record always fits.
+// Pages are limited by build time and memory, but always have at least one record.
 func TestPagesOfJSON(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	f := newFakes(t)
@@ -537,7 +532,7 @@ func TestPagesOfJSON(t *testing.T) {
 	}
 }
 
-// TestPageEndsInTime: what is on a page is sent while there is time to.
+// A partial page is sent before the deadline.
 func TestPageEndsInTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
@@ -559,7 +554,7 @@ func TestPageEndsInTime(t *testing.T) {
 	})
 }
 
-// TestEndOfAReader: a topic ends for a reader where he says, whatever has been written since, and he does not wait there.
+// The fetch ignores later records and does not wait at the end.
 func TestEndOfAReader(t *testing.T) {
 	f := newFakes(t)
 	f.add(t, 4)

@@ -19,7 +19,7 @@ import (
 
 var only = storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1}}}
 
-// TestLossIsToldOnce: a reader gets what is left, is told how much is missing exactly once, and goes on; one that asks for an error gets it and is not moved.
+// With fail_on_gap, the consumer gets an error instead and its cursor does not move.
 func TestLossIsToldOnce(t *testing.T) {
 	inv.Covers(t, "INV-C4")
 	f := newFakes(t)
@@ -51,7 +51,7 @@ func TestLossIsToldOnce(t *testing.T) {
 	}
 }
 
-// TestLostBatchesAreOneGap: batches that stand for lost records are told as one gap of exactly their offsets, from wherever a reader comes, and what lies behind is read.
+// The gap covers exactly the lost offsets from any start position, and later records are read.
 func TestLostBatchesAreOneGap(t *testing.T) {
 	inv.Covers(t, "INV-C4")
 	f := newFakes(t)
@@ -92,7 +92,6 @@ func TestLostBatchesAreOneGap(t *testing.T) {
 	}
 }
 
-// TestLostPlacesAreToldAtOnce: as soon as a loss is recorded readers pass it, though no copy and no object has been made anew.
 func TestLostPlacesAreToldAtOnce(t *testing.T) {
 	inv.Covers(t, "INV-C4")
 	f := newFakes(t)
@@ -111,7 +110,7 @@ func TestLostPlacesAreToldAtOnce(t *testing.T) {
 	}
 }
 
-// TestUnknownLossHasNoCount: where replicas of an open segment were given up nobody knows how much is missing, and no number is told.
+// The size of a loss in an open segment is unknown.
 func TestUnknownLossHasNoCount(t *testing.T) {
 	inv.Covers(t, "INV-C4")
 	f := newFakes(t)
@@ -123,7 +122,7 @@ func TestUnknownLossHasNoCount(t *testing.T) {
 	}
 }
 
-// TestTimeBeforeAllRecords: years that no clock of a broker can tell are before the oldest record, not after the newest.
+// Times too early to represent resolve to the oldest record.
 func TestTimeBeforeAllRecords(t *testing.T) {
 	f := newFakes(t)
 	f.add(t, 3)
@@ -135,7 +134,7 @@ func TestTimeBeforeAllRecords(t *testing.T) {
 	}
 }
 
-// TestTimeOfALoss: who begins at a time that may be of something lost begins there and is told, whether copies were made anew or say where the next batch is.
+// This holds before and after the replicas are repaired.
 func TestTimeOfALoss(t *testing.T) {
 	inv.Covers(t, "INV-C4")
 	f := newFakes(t)
@@ -171,7 +170,7 @@ func TestTimeOfALoss(t *testing.T) {
 	}
 }
 
-// TestEarliestIsWhatIsKept: who begins has missed nothing, whatever retention has removed before; who was there and fell behind has.
+// Retention causes a gap only for a consumer that fell behind.
 func TestEarliestIsWhatIsKept(t *testing.T) {
 	f := newFakes(t)
 	f.add(t, 4)

@@ -11,16 +11,16 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// Part is what a page of a part of a topic needs, which a member of a consumer group reads.
+// Part customizes a fetch for a consumer group member, which reads part of a topic.
 type Part struct {
-	// Wake has a token when the part may have changed; Over tells whether it has: then the page is waited for no longer.
+	// Wake is signaled when the assignment may have changed. If Changed then returns true, the long poll ends.
 	Wake <-chan struct{}
 	Over func() bool
-	// Cursor is the token of a place.
+	// Cursor encodes a frontier as the response's cursor.
 	Cursor func(frontier.Frontier) (string, error)
-	// End is where reading stops; nil: nowhere.
+	// End, if not nil, is where reading stops.
 	End *frontier.Frontier
-	// Uncounted: nobody reads it, so it is not observed.
+	// Uncounted excludes an internal read from metrics and traces.
 	Uncounted bool
 }
 
@@ -35,18 +35,18 @@ func (s *Service) Page(ctx context.Context, t *metadata.Topic, f frontier.Fronti
 	return s.page(ctx, t, &f, r)
 }
 
-// Checked reports what is wrong with the limits of a page.
+// Checked checks a request's limits and encoding.
 func (s *Service) Checked(ctx context.Context, req *v1.FetchRequest) error {
 	_, err := s.check(ctx, req)
 	return err
 }
 
-// Place is where a start position, or a cursor of the topic, means now.
+// Place resolves a cursor, or else a start position, to a frontier.
 func (s *Service) Place(ctx context.Context, topic, cursor string, start *v1.StartPosition) (*metadata.Topic, frontier.Frontier, error) {
 	return s.begin(ctx, topic, cursor, start)
 }
 
-// Delivered moves a place to where its reader stands within the page behind it.
+// Delivered advances f by the records delivered from the page that follows it.
 func (s *Service) Delivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) error {
 	if len(had) == 0 {
 		return nil
@@ -54,7 +54,7 @@ func (s *Service) Delivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.D
 	return badCursor(delivered(t, f, had))
 }
 
-// BadCursor gives the error of a cursor its reason.
+// BadCursor attaches the API Reason to a cursor error.
 func (s *Service) BadCursor(err error) error { return badCursor(err) }
 
 // ParseCursor reads a cursor of a topic that came from a linearizable read.
@@ -103,7 +103,7 @@ func (s *Service) CheckOffsets(
 	return nil
 }
 
-// Next is when the next record behind a place was taken; zero: there is none.
+// Next returns the append time of the next record after f, or the zero time if there is none.
 func (s *Service) Next(ctx context.Context, t *metadata.Topic, f frontier.Frontier) (time.Time, error) {
 	part := Part{Uncounted: true, Cursor: func(at frontier.Frontier) (string, error) {
 		f = at
@@ -115,7 +115,7 @@ func (s *Service) Next(ctx context.Context, t *metadata.Topic, f frontier.Fronti
 		if err != nil || len(out.GetBatches()) == 0 && slices.Equal(from, f.Positions) {
 			return time.Time{}, err
 		}
-		if len(out.GetBatches()) > 0 { // else it came over a gap, or into another range
+		if len(out.GetBatches()) > 0 { // otherwise it crossed a gap or entered another range
 			h, err := batch.ParseHeader(out.GetBatches()[0].GetData())
 			return time.Unix(0, int64(h.AppendTime)), err
 		}

@@ -37,7 +37,7 @@ func codecOf(ctx context.Context) string {
 	return ""
 }
 
-// place is the frontier that a start position means now. For the latest position, t must be from a linearizable read.
+// place resolves a start position. For the latest position, t must come from a linearizable read.
 func (s *Service) place(ctx context.Context, t *metadata.Topic, start *v1.StartPosition) (frontier.Frontier, error) {
 	f := metadata.Lineage{Topic: t}.Beginning()
 	var err error
@@ -46,8 +46,8 @@ func (s *Service) place(ctx context.Context, t *metadata.Topic, start *v1.StartP
 		return f, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "start time is not a valid timestamp")
 	case s.meansLatest(start):
 		f, err = s.latest(ctx, t)
-	case at != nil && at.GetSeconds() >= 0: // else it begins with the oldest record; years before 1678 are no storage.Time
-		for moved := true; moved && err == nil; moved = kept(t, &f) { // a range that ended before has others behind it
+	case at != nil && at.GetSeconds() >= 0: // earlier times mean the oldest record, and may overflow storage.Time
+		for moved := true; moved && err == nil; moved = kept(t, &f) { // continue in the children of ranges that ended earlier
 			err = s.seek(ctx, t, &f, storage.Time(at.AsTime().UnixNano()))
 		}
 	}
@@ -65,8 +65,7 @@ func (s *Service) meansLatest(start *v1.StartPosition) bool {
 	return start.GetLatest() || start.GetTime().AsTime().After(s.deps.Now())
 }
 
-// kept moves a place that was asked for now over what retention has removed: only who had it before him has missed it. It reports whether that led into
-// other ranges.
+// kept moves a new start position past data that retention deleted, which is not a gap for a new consumer. It reports whether that entered other ranges.
 func kept(t *metadata.Topic, f *frontier.Frontier) (moved bool) {
 	for {
 		for i := range f.Positions {
@@ -134,7 +133,7 @@ func (s *Service) seekRange(ctx context.Context, t *metadata.Topic, r *metadata.
 		if err != nil {
 			return s.missing(ctx, t, seg, err)
 		}
-		p.Offset = min(o, most) // a copy has more than is committed: if that is given up, other records take its offsets
+		p.Offset = min(o, most) // uncommitted records may be discarded and their offsets reused
 		if seg.State == metadata.SegmentOpen || seg.End.Holds(o) {
 			return nil
 		}
@@ -142,10 +141,10 @@ func (s *Service) seekRange(ctx context.Context, t *metadata.Topic, r *metadata.
 	return nil
 }
 
-// offsetAt is where to begin in a segment at a time. Who begins at a time from which something is lost begins there, to be told.
+// offsetAt returns the offset for a time in a segment. If lost records may be from that time, it returns their offset, so that the loss is reported.
 func (s *Service) offsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error) {
 	l := seg.Loss()
-	if l != nil && l.From == seg.Base { // nothing is left to look in
+	if l != nil && l.From == seg.Base { // the whole segment is lost
 		return seg.Base, nil
 	}
 	o, err := s.deps.Replicas.OffsetAt(ctx, seg, at)
@@ -155,8 +154,7 @@ func (s *Service) offsetAt(ctx context.Context, seg *metadata.Segment, at storag
 	return o, err
 }
 
-// missing judges an error of reading a segment: if its bucket has no such object, the record, which may have moved on since, is read anew. An object that
-// is still named there is missing, which no waiting mends.
+// missing rereads the metadata after a missing-object error. If the segment is unchanged, it returns a non-retryable DATA_CORRUPT; otherwise it returns err.
 func (s *Service) missing(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, err error) error {
 	var gone *coldread.Missing
 	if !errors.As(err, &gone) || errors.Is(err, storage.ErrUnavailable) {
@@ -176,18 +174,18 @@ func (s *Service) missing(ctx context.Context, t *metadata.Topic, seg *metadata.
 		return err
 	}
 	return rpc.Fail(v1.Reason_DATA_CORRUPT, map[string]string{"segment": seg.ID.String(), "object": gone.Key},
-		"segment %s cannot be read: object %q is missing in its bucket %s, and no broker has a copy that can be read", seg.ID, gone.Key, seg.Object.Bucket)
+		"segment %s cannot be read: object %q is missing from its bucket %s, and no broker has a readable replica", seg.ID, gone.Key, seg.Object.Bucket)
 }
 
-// blocked words why a range cannot be read now.
+// blocked converts a transient read error to RANGE_BLOCKED with an explanation.
 func (s *Service) blocked(r *metadata.Range, err error) error {
 	for _, e := range []error{storage.ErrStaleRoute, storage.ErrStaleBoot, storage.ErrUnknownSegment, storage.ErrFenced, storage.ErrUnavailable} {
 		if errors.Is(err, e) {
 			why := s.deps.Blocked(r.ID)
 			if away := (*coldread.UnreachableError)(nil); errors.As(err, &away) {
-				why = fmt.Sprintf("bucket %s, where its records are, does not answer; if it lies elsewhere now: malachi tiering move", away.Bucket)
+				why = fmt.Sprintf("bucket %s, which holds its records, is unreachable; if it has moved, run `malachi tiering move`", away.Bucket)
 			} else if why == "" {
-				why = "its open segment is being closed, or its copies cannot be reached"
+				why = "its open segment is being sealed, or its replicas are unreachable"
 			}
 			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: fmt.Sprintf("range %s cannot be read now: %s", r.ID, why), Retry: lookAgain / 10, Cause: err}
 		}
@@ -211,9 +209,9 @@ type builder struct {
 	values  int  // of json payloads, at most
 	ended   bool // there is no room or time for more
 	moved   bool
-	grown   bool                       // read only what has grown since the look before
-	silent  map[storage.BrokerID]error // that did not answer for an open segment in this look
-	told    frontier.Position          // behind the last lost batch that was told
+	grown   bool                       // skip open segments without new data
+	silent  map[storage.BrokerID]error // primaries that timed out for this page
+	told    frontier.Position          // position after the last reported lost span
 }
 
 func newBuilder(ctx context.Context, r request) *builder {
@@ -232,34 +230,33 @@ func (b *builder) full() bool {
 	return b.ended || b.records >= b.req.records || max(b.bytes, b.encoded) >= b.req.bytes
 }
 
-// room reports whether the page takes one more record: to build and send what is on it takes time and memory. The first is taken if there is memory at all.
+// room reports whether there is time and memory for one more record, and reserves the memory. The first record needs only memory.
 func (b *builder) room(r *batch.Record) (bool, error) {
 	values := 0
 	if b.req.encoding == v1.Encoding_JSON {
 		values = rpc.JSONValues(r)
 	}
 	if b.records > 0 {
-		late := !b.until.IsZero() && time.Until(b.until) < time.Since(b.began) // what is built in some time is also encoded in about that time
+		late := !b.until.IsZero() && time.Until(b.until) < time.Since(b.began) // encoding takes about as long as building did
 		b.ended = late || b.values+values > maxValues
 	}
 	if !b.ended && !b.hold(values) {
 		if b.ended = b.records > 0; !b.ended {
-			return false, fmt.Errorf("no memory for an answer with %d JSON values: %w", values, storage.ErrOverloaded)
+			return false, fmt.Errorf("no memory for a response with %d JSON values: %w", values, storage.ErrOverloaded)
 		}
 	}
 	b.values += values
 	return !b.ended, nil
 }
 
-// read goes over the positions once, beginning at the rotation, until the page is full. The next page begins behind the last range that gave
-// something, so that none starves. blocked is why some range could not be read; what others gave stands.
+// read fills the page in one round-robin pass over the positions. The next page starts after the last range that had data, so none starves. blocked explains a range that could not be read; the page is still valid.
 func (s *Service) read(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *builder) (blocked, err error) {
 	told := len(b.out.Gaps)
 	if err := b.tellRestored(t, f); err != nil {
 		return nil, err
 	}
 	if moved := f.Resolve(metadata.Lineage{Topic: t}) || len(b.out.Gaps) > told; moved {
-		b.moved = true // a page has only batches of ranges that the cursor before it names: see delivered
+		b.moved = true // a page may contain only ranges of the preceding cursor; see advanceByDelivered
 		return nil, nil
 	}
 	n := len(f.Positions)
@@ -279,7 +276,7 @@ func (s *Service) read(ctx context.Context, t *metadata.Topic, f *frontier.Front
 		case b.empty():
 			return nil, err
 		default:
-			return nil, nil // the page so far stands; the next one meets the error
+			return nil, nil // return the partial page; the next fetch reports the error
 		}
 		if b.full() {
 			break
@@ -288,7 +285,7 @@ func (s *Service) read(ctx context.Context, t *metadata.Topic, f *frontier.Front
 	return blocked, nil
 }
 
-// errBehind: records are committed that the follower has not written to their segment's file yet.
+// errBehind means that committed records have not been applied to the segment file yet.
 var errBehind = errors.New("committed records are not readable yet")
 
 // readPosition adds what one range has from p on, segment by segment.
@@ -317,7 +314,7 @@ func (s *Service) readPosition(ctx context.Context, t *metadata.Topic, f *fronti
 			}
 			continue
 		}
-		if seg.Loss() != nil { // copies and object may not have what stands there yet
+		if seg.Loss() != nil { // the replicas and object may not have the placeholder batch yet
 			if place, ok := seg.Loss().At(p.Offset); ok {
 				if err := b.lostPlace(storage.EndAfter(place.Base, uint64(place.Records)), p); err != nil {
 					return err
@@ -335,7 +332,7 @@ func (s *Service) readPosition(ctx context.Context, t *metadata.Topic, f *fronti
 		if !limit.Holds(p.Offset) {
 			return s.checkEnd(ctx, t, f, p, limit)
 		}
-		if len(got) == 0 { // committed, but not in the file yet: the follower wakes us in a moment
+		if len(got) == 0 { // committed but not yet applied; the watch will wake the fetch
 			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: fmt.Sprintf("range %s", r.ID), Retry: lookAgain / 10, Cause: errBehind}
 		}
 		for _, e := range got {
@@ -350,9 +347,9 @@ func (s *Service) readPosition(ctx context.Context, t *metadata.Topic, f *fronti
 	return nil
 }
 
-// readAt reads a segment. A broker that has kept one range waiting is not asked for another: the ranges of others come behind them.
+// readAt reads a segment, skipping primaries that already timed out so that they delay other ranges only once.
 func (b *builder) readAt(ctx context.Context, from Replicas, seg *metadata.Segment, at storage.Offset) ([]reader.Batch, storage.End, error) {
-	if seg.State != metadata.SegmentOpen { // any copy will do
+	if seg.State != metadata.SegmentOpen { // any replica can serve it
 		return from.Read(ctx, seg, at, b.req.bytes-b.bytes, b.alloc)
 	}
 	if err := b.silent[seg.Primary()]; err != nil {
@@ -369,7 +366,7 @@ func (b *builder) readAt(ctx context.Context, from Replicas, seg *metadata.Segme
 	return got, limit, err
 }
 
-// lost tells that the rest of a segment was given up, and moves p behind it.
+// lost reports the lost remainder of a segment as a gap and moves p past it.
 func (b *builder) lost(r *metadata.Range, seg *metadata.Segment, p *frontier.Position) error {
 	gap := &v1.Gap{Kind: v1.Gap_LOST, Range: r.ID.String()}
 	many := "an unknown number of"
@@ -385,7 +382,7 @@ func (b *builder) lost(r *metadata.Range, seg *metadata.Segment, p *frontier.Pos
 	return nil
 }
 
-// lostPlace tells that everything from p to end was given up, and moves p there. Several in a row are one gap.
+// lostPlace reports the offsets from p to end as lost and moves p there. Adjacent spans merge into one gap.
 func (b *builder) lostPlace(end storage.End, p *frontier.Position) error {
 	n := uint64(end.Next() - p.Offset)
 	if b.req.failOnGap {

@@ -12,8 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// tellRestored tells a reader that stands where a restore brought nothing back, once, without a count because nobody knows it, and moves it to where the topic
-// goes on.
+// tellRestored reports a gap of unknown size for each position past the restored data, and moves it to where the topic continues.
 func (b *builder) tellRestored(t *metadata.Topic, f *frontier.Frontier) error {
 	for i := 0; i < len(f.Positions); i++ {
 		p := f.Positions[i]
@@ -28,7 +27,7 @@ func (b *builder) tellRestored(t *metadata.Topic, f *frontier.Frontier) error {
 			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: text, Retry: lookAgain / 10}
 		}
 		if b.req.failOnGap {
-			return rpc.Fail(v1.Reason_DATA_LOST, map[string]string{"range": p.Range.String()}, "what range %s held at %d was lost before the topic was restored", p.Range, p.Offset)
+			return rpc.Fail(v1.Reason_DATA_LOST, map[string]string{"range": p.Range.String()}, "data of range %s at offset %d was lost before the topic was restored", p.Range, p.Offset)
 		}
 		b.out.Gaps = append(b.out.Gaps, &v1.Gap{Kind: v1.Gap_LOST, Range: p.Range.String()})
 		if r != nil {
@@ -43,7 +42,7 @@ func (b *builder) tellRestored(t *metadata.Topic, f *frontier.Frontier) error {
 	return nil
 }
 
-// resumed are the ends of what has come back of a part of the keyspace, where its reader was in a range that has not: the topic goes on behind them.
+// resumed returns the ends of the restored ranges that overlap p, whose own range was not restored.
 func resumed(t *metadata.Topic, p frontier.Position) (out []frontier.Position) {
 	gone, _ := metadata.Lineage{Topic: t}.Range(p.Range)
 	for _, id := range gone.Cut {

@@ -11,8 +11,7 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// TestReaderOfARestoredTopic: whoever had read beyond what came back, or in a range that did not, is told so once and goes on at the new timeline; who stands
-// exactly at the end is told nothing.
+// A consumer past the restored data gets one gap and continues on the new timeline. One exactly at the end gets none.
 func TestReaderOfARestoredTopic(t *testing.T) {
 	inv.Covers(t, "INV-C4", "INV-C11", "INV-C12")
 	uid := storage.TopicUID{9}
@@ -84,7 +83,6 @@ func TestReaderOfARestoredTopic(t *testing.T) {
 	}
 }
 
-// TestReaderOfATopicRestoredTwice: whoever was in a range that the second restore has not brought back goes on behind that one, and not behind the first.
 func TestReaderOfATopicRestoredTwice(t *testing.T) {
 	inv.Covers(t, "INV-C11", "INV-C12")
 	uid := storage.TopicUID{9}
@@ -117,7 +115,6 @@ func TestReaderOfATopicRestoredTwice(t *testing.T) {
 	}
 }
 
-// TestTimeBehindARestore: who begins at a time begins there also in the ranges that follow the restored ones.
 func TestTimeBehindARestore(t *testing.T) {
 	uid := storage.TopicUID{9}
 	old, next := storage.RangeID{Topic: uid}, storage.RangeID{Topic: uid, Timeline: 77}
@@ -144,7 +141,7 @@ func TestTimeBehindARestore(t *testing.T) {
 	}
 }
 
-// TestRangeIsReadAtOnePlace: readers of halves that a restore has made one range get each record once, and a cursor that names two places in a range is refused.
+// Positions in halves that a restore rejoined yield each record once. A cursor with two offsets in one range is rejected.
 func TestRangeIsReadAtOnePlace(t *testing.T) {
 	inv.Covers(t, "INV-C9")
 	f := newFakes(t)
@@ -164,7 +161,7 @@ func TestRangeIsReadAtOnePlace(t *testing.T) {
 	}
 }
 
-// TestSuccessorsOfManySplits: a topic that was split and merged a hundred times before it was restored costs one look at each range.
+// Each range is visited once, even after a hundred splits and merges.
 func TestSuccessorsOfManySplits(t *testing.T) {
 	uid := storage.TopicUID{9}
 	f := newFakes(t)

@@ -18,7 +18,7 @@ const (
 	maxBook = 1024
 	// maxBookBytes bounds what is read of the file.
 	maxBookBytes = 1 << 20
-	// bookWarnEvery is how often a file that can't be written is told of.
+	// bookWarnEvery rate-limits the warning about an unwritable file.
 	bookWarnEvery = 10 * time.Minute
 )
 
@@ -31,7 +31,7 @@ type bookFile struct {
 	Peers   map[string]*entry `json:"peers"` // by broker id
 }
 
-// loadBook reads the known brokers. A file that can't be used is said and passed over: the seeds help too.
+// loadBook loads the address book. An invalid file is logged and ignored, because the seeds are enough.
 func (m *Membership) loadBook() {
 	if m.cfg.PeersFile == "" {
 		return
@@ -41,10 +41,10 @@ func (m *Membership) loadBook() {
 	case vfs.IsNotExist(err):
 		return
 	case err == nil && f.Cluster != m.cfg.Cluster.String():
-		err = fmt.Errorf("it is of cluster %s: %w", f.Cluster, storage.ErrInvalid)
+		err = fmt.Errorf("it belongs to cluster %s: %w", f.Cluster, storage.ErrInvalid)
 	}
 	if err != nil {
-		m.log.Warn("the file of known brokers can't be used and will be written anew", "file", m.cfg.PeersFile, "error", err)
+		m.log.Warn("the file of known brokers is unusable and will be rewritten", "file", m.cfg.PeersFile, "error", err)
 		return
 	}
 	for s, e := range f.Peers {
@@ -88,7 +88,7 @@ func sumLine(body string) string {
 	return fmt.Sprintf("crc32c %08x\n", crc32.Checksum([]byte(body), castagnoli))
 }
 
-// saveBook writes the known brokers, if they changed: whole, under another name, then renamed, so that a crash leaves the old or the new.
+// saveBook atomically replaces the file if the address book has changed.
 func (m *Membership) saveBook() {
 	if m.cfg.PeersFile == "" {
 		return
@@ -110,7 +110,7 @@ func (m *Membership) saveBook() {
 		m.dirty = true
 		m.mu.Unlock()
 		if m.told.may("book", bookWarnEvery) {
-			m.log.Warn("the file of known brokers is not written; trying again", "file", m.cfg.PeersFile, "error", err)
+			m.log.Warn("failed to write the file of known brokers; retrying", "file", m.cfg.PeersFile, "error", err)
 		}
 	}
 }

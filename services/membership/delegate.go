@@ -10,10 +10,10 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// rivalAfter is how long after a newer process was noticed an answer of the older one proves that both run.
+// rivalAfter is how long after a newer process appears a response from the older one proves that both are running.
 const rivalAfter = time.Second
 
-// delegate is what the library calls, some of it under its own lock: nothing here calls the library back.
+// delegate implements memberlist's callbacks. Some run under its lock, so they must not call it.
 type delegate Membership
 
 var (
@@ -24,7 +24,7 @@ var (
 	_ memberlist.PingDelegate  = (*delegate)(nil)
 )
 
-// NodeMeta is what this broker tells of itself.
+// NodeMeta returns this broker's encoded Meta.
 func (d *delegate) NodeMeta(limit int) []byte {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -34,7 +34,7 @@ func (d *delegate) NodeMeta(limit int) []byte {
 	return d.encoded
 }
 
-// NotifyMsg, GetBroadcasts, LocalState and MergeRemoteState carry nothing: the meta is all there is.
+// NotifyMsg does nothing: only node metadata is gossiped.
 func (d *delegate) NotifyMsg([]byte) {}
 
 // GetBroadcasts has none.
@@ -46,12 +46,12 @@ func (d *delegate) LocalState(bool) []byte { return nil }
 // MergeRemoteState has nothing to merge.
 func (d *delegate) MergeRemoteState([]byte, bool) {}
 
-// admits says whether a node belongs to this cluster. What it refuses never becomes a member here.
+// admits rejects nodes of other clusters and nodes with invalid metadata.
 func (d *delegate) admits(n *memberlist.Node) error {
 	cluster, id, _, _, err := decode(n.Meta)
 	if err != nil {
 		if d.told.may("meta "+n.Address(), 10*time.Minute) {
-			d.log.Warn("what gossips there is no broker that this version understands; it is ignored", "address", n.Address(), "error", err)
+			d.log.Warn("ignoring a gossip peer that is not a compatible broker", "address", n.Address(), "error", err)
 		}
 		return err
 	}
@@ -65,7 +65,7 @@ func (d *delegate) admits(n *memberlist.Node) error {
 	return fmt.Errorf("node %s belongs to cluster %s: %w", n.Name, cluster, storage.ErrInvalid)
 }
 
-// NotifyAlive refuses what is not of this cluster, however it was heard of.
+// NotifyAlive rejects nodes of other clusters, including those learned indirectly.
 func (d *delegate) NotifyAlive(n *memberlist.Node) error { return d.admits(n) }
 
 // NotifyMerge refuses to exchange members with another cluster.
@@ -81,7 +81,7 @@ func (d *delegate) NotifyMerge(peers []*memberlist.Node) error {
 	return nil
 }
 
-// NotifyJoin takes a process into the view.
+// NotifyJoin adds a process to the view.
 func (d *delegate) NotifyJoin(n *memberlist.Node) {
 	_, id, boot, meta, err := decode(n.Meta)
 	if err != nil {
@@ -95,20 +95,20 @@ func (d *delegate) NotifyJoin(n *memberlist.Node) {
 	d.nodes[n.Name] = p
 	m.note(p)
 	if n.Name != d.name {
-		m.unread = "" // the keys are right now, whatever was read before
+		m.unread = "" // the keys evidently match now
 	}
 	m.announce()
 	d.mu.Unlock()
 	switch {
 	case n.Name == d.name:
-	case id == d.cfg.Self && boot >= d.cfg.Boot: // the ghost of an earlier process has a lower boot
+	case id == d.cfg.Self && boot >= d.cfg.Boot: // a stale entry for an earlier process has a lower boot
 		d.rival(id, d.cfg.Boot, d.cfg.Bind, boot, p.gossip)
 	case before == nil:
-		d.log.Info("broker is there", "broker", id.String(), "boot", uint64(boot), "gossip", p.gossip)
+		d.log.Info("broker joined gossip", "broker", id.String(), "boot", uint64(boot), "gossip", p.gossip)
 	}
 }
 
-// NotifyUpdate takes what a process now tells of itself.
+// NotifyUpdate updates a process's metadata.
 func (d *delegate) NotifyUpdate(n *memberlist.Node) {
 	_, id, boot, meta, err := decode(n.Meta)
 	if err != nil {
@@ -118,7 +118,7 @@ func (d *delegate) NotifyUpdate(n *memberlist.Node) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	p := d.nodes[n.Name]
-	if p == nil || p.id != id || p.boot != boot { // a process does not change who it is
+	if p == nil || p.id != id || p.boot != boot { // a process's identity cannot change
 		return
 	}
 	p.meta, p.gossip, p.seen = meta, n.Address(), time.Now()
@@ -141,23 +141,23 @@ func (d *delegate) NotifyLeave(n *memberlist.Node) {
 	case e == nil:
 	case left == nil:
 		e.gone = time.Now()
-	default: // such as the original of a copy that was refused: the broker is found where it is, whatever boot the other one claimed
+	default: // use the remaining process's addresses, even if a rejected clone had a higher boot
 		e.Boot = 0
 		m.note(left)
 	}
 	m.announce()
 	d.mu.Unlock()
 	if left == nil && n.Name != d.name {
-		d.log.Info("broker is gone", "broker", p.id.String(), "boot", uint64(p.boot), "gossip", p.gossip)
+		d.log.Info("broker left gossip", "broker", p.id.String(), "boot", uint64(p.boot), "gossip", p.gossip)
 	}
 }
 
-// AckPayload is this broker's wall clock, sent with every answer to a probe.
+// AckPayload returns this broker's wall clock, which is sent with each probe response.
 func (d *delegate) AckPayload() []byte {
 	return binary.LittleEndian.AppendUint64(nil, uint64(time.Now().UnixNano()))
 }
 
-// NotifyPingComplete takes the answer to a probe: the process lives, and what its clock says.
+// NotifyPingComplete records a probe response and the peer's clock skew.
 func (d *delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, payload []byte) {
 	m := (*Membership)(d)
 	now := time.Now()
@@ -185,10 +185,10 @@ func (d *delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, pay
 	}
 }
 
-// rival says loudly that two processes run with one broker id.
+// rival logs an error that two processes share a broker ID.
 func (d *delegate) rival(id storage.BrokerID, boot storage.Boot, at string, otherBoot storage.Boot, otherAt string) {
 	if d.told.may("rival "+id.String(), time.Minute) {
-		d.log.Error("two processes run with one broker id; the higher boot counts: stop the other, whose folder is a copy or was rolled back",
+		d.log.Error("two processes run with one broker id; the higher boot takes precedence: stop the other, whose data directory was cloned or rolled back",
 			"broker", id.String(), "boot", uint64(boot), "gossip", at, "other_boot", uint64(otherBoot), "other_gossip", otherAt)
 	}
 }

@@ -1,6 +1,6 @@
 package membership
 
-// RPCAddresses are those of all brokers that are known, there or not, this one included.
+// RPCAddresses returns the RPC addresses of all known brokers, including this one and those that are down.
 func (m *Membership) RPCAddresses() (out []string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

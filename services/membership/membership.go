@@ -1,14 +1,10 @@
-// Package membership is who is there: brokers tell each other of themselves by gossip, with hashicorp/memberlist, and notice who is gone.
+// Package membership provides broker discovery and failure detection through gossip (hashicorp/memberlist).
 //
-// What it says is advice. An address of it may be old, and one that it calls gone may be at work: nothing durable is decided by it alone.
+// Its view is advisory. Addresses can be stale and a broker reported down may be running, so no durable decision relies on it alone.
 //
-// A process is a node of the gossip under a name of its own (broker id, boot, a random part), so a restart under another address conflicts
-// with nothing, and two processes of one broker id are both seen: the higher boot counts, and that there are two is said loudly. Addresses
-// of brokers that are gone are kept in a file, so that after a stop of all each finds the others again.
+// Each process gossips under a unique name (broker ID, boot and a random suffix), so a restart at a new address causes no conflict. If two processes share a broker ID, the higher boot takes precedence and an error is logged. Known addresses are saved to a file, so that brokers find each other after a full restart.
 //
-// Open listens and answers, on goroutines of the library. Run joins, joins again what was lost, and writes the file; when its ctx ends it
-// leaves and closes. One mutex guards the view; it is never held during I/O or a call of the library. After a crash nothing of it is needed:
-// a lost or damaged file costs the seeds' help.
+// Open starts listening, on memberlist's goroutines. Run joins, rejoins and saves the file, and leaves when its context is done. One mutex guards the view and is never held during I/O or calls to memberlist. If the file is lost or corrupt, the seeds are used.
 package membership
 
 import (
@@ -30,7 +26,7 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// Timings: a stopped process is noticed within some 2 to 4 s, a busy one has 2 s to say that it lives.
+// A stopped process is detected in about 2 to 4 s. A busy one has 2 s to refute a suspicion.
 const (
 	probeInterval  = 500 * time.Millisecond
 	probeTimeout   = 300 * time.Millisecond
@@ -40,18 +36,18 @@ const (
 	leaveTimeout   = time.Second
 )
 
-// defaultRejoin is how often brokers that are not there are looked for.
+// defaultRejoin is the default for Config.Rejoin.
 const defaultRejoin = 2 * time.Second
 
 // Config is a member's settings. Zero values stand for the defaults.
 type Config struct {
 	// Bind is host:port for gossip, TCP and UDP; port 0 takes a free one. Required.
 	Bind string
-	// Advertise is host:port under which others reach it. Default: what Bind came to; required if Bind's host is unspecified.
+	// Advertise is the host:port that peers use. It defaults to the bound address, and is required if Bind's host is unspecified.
 	Advertise string
-	// Seeds are gossip addresses, host:port, of some members. They are asked while this broker is alone, and once a minute.
+	// Seeds are gossip addresses, contacted while this broker has no peers and otherwise once a minute.
 	Seeds []string
-	// Cluster and Self are who this broker is. Required. A node of another cluster is refused.
+	// Cluster and Self identify this broker and are required. Nodes of other clusters are rejected.
 	Cluster storage.ClusterID
 	Self    storage.BrokerID
 	Boot    storage.Boot
@@ -59,11 +55,11 @@ type Config struct {
 	Keys [][]byte
 	// PeersFile is the file, in Deps.FS, that keeps the known brokers. Empty: none.
 	PeersFile string
-	// Rejoin is how often brokers that are not there are looked for. Default 2 s.
+	// Rejoin is the interval for contacting missing brokers. Default 2 s.
 	Rejoin time.Duration
 }
 
-// Validate reports every fault at once, each wrapping storage.ErrInvalid.
+// Validate reports all invalid settings as storage.ErrInvalid.
 func (c Config) Validate() error {
 	var faults []error
 	fault := func(format string, args ...any) {
@@ -102,40 +98,40 @@ func seedFields(seeds []string) (out []struct{ name, addr string }) {
 
 // Deps are the collaborators of a Membership.
 type Deps struct {
-	// Logger takes what is noticed. Default: none.
+	// Logger receives membership events. Default: none.
 	Logger *slog.Logger
 	// FS holds PeersFile.
 	FS vfs.FS
-	// Discover returns more gossip addresses to try while this broker is alone, such as those that seeds tell of themselves. May be nil.
+	// Discover, if not nil, returns more gossip addresses to try while this broker has no peers.
 	Discover func(ctx context.Context) []string
 }
 
-// Meta is what a broker tells of itself. Encoded, with the ids, it takes at most 512 bytes.
+// Meta is the metadata that a broker gossips. With its IDs, it must encode to at most 512 bytes.
 type Meta struct {
 	// API, RPC and Raft are host:port of its ports; empty if it has none.
 	API, RPC, Raft string
 	Attributes     map[string]string
 	Version        string
-	// Level is the highest that it understands.
+	// Level is the highest feature level that it supports.
 	Level storage.Level
 	// Load is how busy it is, in thousandths.
 	Load uint32
-	// State is what is to be known before anything is put there, such as that its storage has failed. Empty: not told.
+	// State is a condition that affects placement, such as failed storage, or empty.
 	State string
 }
 
-// Member is a broker that is there.
+// Member is a live broker.
 type Member struct {
 	ID   storage.BrokerID
 	Boot storage.Boot
 	Meta
 	// Gossip is host:port of its gossip.
 	Gossip string
-	// Self: it is this broker.
+	// Self is set for this broker.
 	Self bool
-	// LastSeen is when it last answered, or was heard of, by this broker's clock.
+	// LastSeen is the local time of its last response or update.
 	LastSeen time.Time
-	// Skew is how far its clock is ahead of this one's, measured at its last answer to within the round trip. Only if SkewKnown.
+	// Skew is how far its clock is ahead of this one, accurate to one round trip. It is valid if SkewKnown.
 	Skew      time.Duration
 	SkewKnown bool
 }
@@ -152,7 +148,7 @@ type Membership struct {
 	opened time.Time
 
 	told rarely
-	poke chan struct{} // something that Run has to look at
+	poke chan struct{} // signals Run
 
 	mu      sync.Mutex
 	meta    Meta
@@ -161,17 +157,16 @@ type Membership struct {
 	nodes   map[string]*node
 	book    map[storage.BrokerID]*entry
 	dirty   bool // the book is to be written
-	// unread is whose gossip could not be read when it was asked last, and when that was.
+	// unread is the last peer whose gossip could not be decrypted.
 	unread   string
 	unreadAt time.Time
 	changed  chan struct{}
 
-	ending sync.Mutex // of leaving and closing alone, which the library does not let cross
+	ending sync.Mutex // serializes Leave and Shutdown, as memberlist requires
 	closed bool
 }
 
-// Open listens and answers others. Errors: storage.ErrInvalid (settings, or a Meta that does not fit), and of the network; an address in use
-// is syscall.EADDRINUSE.
+// Open starts listening for gossip. Errors: storage.ErrInvalid (bad settings), storage.ErrTooLarge (oversized Meta), or network errors such as syscall.EADDRINUSE.
 func Open(ctx context.Context, cfg Config, meta Meta, deps Deps) (*Membership, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -211,7 +206,7 @@ func Open(ctx context.Context, cfg Config, meta Meta, deps Deps) (*Membership, e
 	return m, nil
 }
 
-// listenError finds again the cause that the library turned into text.
+// listenError recovers EADDRINUSE from memberlist's error text.
 func listenError(bind string, err error) error {
 	if containsAny(err.Error(), "address already in use") {
 		return fmt.Errorf("listen for gossip on %s: %w", bind, syscall.EADDRINUSE)
@@ -243,7 +238,7 @@ func (m *Membership) libraryConfig(ctx context.Context) (*memberlist.Config, err
 		}
 		c.AdvertiseAddr, c.AdvertisePort = ahost.String(), aport
 	case host.IsUnspecified():
-		return nil, fmt.Errorf("gossip listens on every interface (%s): say by which address others reach it (advertise): %w", m.cfg.Bind, storage.ErrInvalid)
+		return nil, fmt.Errorf("gossip listens on every interface (%s): set advertise to the address that other brokers use: %w", m.cfg.Bind, storage.ErrInvalid)
 	}
 	if len(m.cfg.Keys) > 0 {
 		if m.ring, err = memberlist.NewKeyring(m.cfg.Keys, m.cfg.Keys[0]); err != nil {
@@ -254,7 +249,7 @@ func (m *Membership) libraryConfig(ctx context.Context) (*memberlist.Config, err
 	return c, nil
 }
 
-// resolve gives the address that a host:port stands for: the library would take a name that it can't parse for every interface.
+// resolve resolves host:port to an IP and port. memberlist would treat a host name as all interfaces.
 func resolve(ctx context.Context, addr string) (net.IP, int, error) {
 	host, p, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -279,11 +274,10 @@ func resolve(ctx context.Context, addr string) (net.IP, int, error) {
 	return ips[0], int(port), nil
 }
 
-// Gossip is host:port under which others reach this member.
+// Gossip returns this member's advertised gossip address.
 func (m *Membership) Gossip() string { return m.gossip }
 
-// Update replaces what this broker tells of itself; the others hear of it within about a second while Run runs. storage.ErrTooLarge: it
-// does not fit, and nothing changes.
+// Update replaces this broker's Meta. While Run is active, peers see it within about a second. On storage.ErrTooLarge nothing changes.
 func (m *Membership) Update(meta Meta) error {
 	b, err := m.encode(meta)
 	if err != nil {
@@ -297,7 +291,7 @@ func (m *Membership) Update(meta Meta) error {
 	return nil
 }
 
-// announce wakes who waits for a change. m.mu is held.
+// announce wakes Run and all waiters on Changed. Called with mu held.
 func (m *Membership) announce() {
 	close(m.changed)
 	m.changed = make(chan struct{})
@@ -311,7 +305,7 @@ func (m *Membership) wake() {
 	}
 }
 
-// Changed returns a channel that is closed at the next change of what Members, RaftAddress or RPCAddress answer. Take it before you read.
+// Changed returns a channel that is closed when members or addresses change. Call it before reading them.
 func (m *Membership) Changed() <-chan struct{} {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -248,7 +248,7 @@ func TestMembersFindEachOther(t *testing.T) {
 	}
 }
 
-// TestAStoppedProcessIsNoticed and its restart elsewhere, which takes its place without a fight.
+// A restart at another address replaces it without a conflict.
 func TestAStoppedProcessIsNoticed(t *testing.T) {
 	noLeaks(t)
 	a := open(t, start{id: 1})
@@ -336,7 +336,7 @@ func TestAnotherClusterIsRefused(t *testing.T) {
 
 func key(b byte) []byte { return bytes.Repeat([]byte{b}, 32) }
 
-// Once the keys are corrected, a broker whose others have all died must not send a person to look at the keys.
+// Once the keys are corrected, losing all peers must not be blamed on the keys.
 func TestCorrectedKeysAreNotBlamed(t *testing.T) {
 	noLeaks(t)
 	a := open(t, start{id: 1, keys: [][]byte{key(1)}})
@@ -415,8 +415,6 @@ func TestKeys(t *testing.T) {
 	}
 }
 
-// TestHalvesFindEachOtherAgain cuts one member off by giving it another key, until each side has given the other up, and then back.
-// TestFewAreLookedForOften: the pause between two looks does not grow for as long as a partition lasts.
 func TestFewAreLookedForOften(t *testing.T) {
 	m := &Membership{cfg: Config{Rejoin: defaultRejoin}}
 	for of, want := range map[int]time.Duration{0: 4 * time.Second, 1: 4 * time.Second, 4: 8 * time.Second, 100: maxRejoinDelay} {
@@ -459,7 +457,6 @@ func TestHalvesFindEachOtherAgain(t *testing.T) {
 	}
 }
 
-// TestMovedBrokerIsLookedForWhereItIs: what a broker has registered at a later boot replaces where it was before.
 func TestMovedBrokerIsLookedForWhereItIs(t *testing.T) {
 	noLeaks(t)
 	a, b := open(t, start{id: 1}), open(t, start{id: 2, boot: 2})
@@ -533,7 +530,7 @@ func TestAFileThatCannotBeUsed(t *testing.T) {
 	}}); err != nil {
 		t.Fatal(err)
 	}
-	if m := open(t, start{id: 1, fs: good}); m.logs.count("known brokers can't be used") > 0 {
+	if m := open(t, start{id: 1, fs: good}); m.logs.count("known brokers is unusable") > 0 {
 		t.Fatal("a good file was refused")
 	} else if at, _ := m.RaftAddress(7); at != "seven:1" {
 		t.Fatalf("of a good file: %q", at)
@@ -551,7 +548,7 @@ func TestAFileThatCannotBeUsed(t *testing.T) {
 	newer := `{"format":2}`
 	for name, fs := range map[string]vfs.FS{"flipped": write(flipped), "cut": write(flipped[:10]), "newer": write([]byte(newer + "\n" + sumLine(newer)))} {
 		m := open(t, start{id: 1, fs: fs})
-		if m.logs.count("known brokers can't be used") != 1 {
+		if m.logs.count("known brokers is unusable") != 1 {
 			t.Errorf("%s: it is not told", name)
 		}
 		m.Learn(4, 0, "a:1", "b:1", "c:1")
@@ -561,7 +558,7 @@ func TestAFileThatCannotBeUsed(t *testing.T) {
 		})
 	}
 	m := open(t, start{id: 1, fs: good, cluster: 3})
-	if _, ok := m.RaftAddress(7); ok || m.logs.count("known brokers can't be used") != 1 {
+	if _, ok := m.RaftAddress(7); ok || m.logs.count("known brokers is unusable") != 1 {
 		t.Error("the file of another cluster was used")
 	}
 }

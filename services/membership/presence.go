@@ -14,41 +14,39 @@ import (
 )
 
 const (
-	// presenceEvery is how often it is looked who is missed.
+	// presenceEvery is how often Run checks for due probes.
 	presenceEvery = 250 * time.Millisecond
-	// askPatience is how long a broker has for an answer.
+	// askPatience limits a direct probe.
 	askPatience = time.Second
-	// askAgain is when a broker that has answered is asked next.
+	// askAgain is the delay after a successful probe.
 	askAgain = time.Second
-	// firstPause is that after the first question without an answer. It doubles up to longestPause, which with a look and the way of the answer is how late
-	// a broker is noticed that is back.
+	// Backoff bounds after failed probes. longestPause dominates the time to notice that a broker is back.
 	firstPause, longestPause = 250 * time.Millisecond, 1500 * time.Millisecond
-	// answerHolds is for how long one that has answered is there although it is silent: a lost or late answer is no absence.
+	// answerHolds is how long a response keeps a broker alive, so that one lost probe does not mark it down.
 	answerHolds = 2 * time.Second
-	// asksAtOnce bounds the questions under way.
+	// asksAtOnce limits the probes in flight.
 	asksAtOnce = 16
-	// unwantedAfter is when a broker is forgotten that nobody wants to know of.
+	// unwantedAfter is how long a broker is tracked after the last query about it.
 	unwantedAfter = time.Minute
-	// tellPresenceEvery is how often it is said of one broker that gossip misses it wrongly.
+	// tellPresenceEvery rate-limits the warning about a live broker that gossip misses.
 	tellPresenceEvery = 10 * time.Minute
 )
 
-// PresenceDeps are the collaborators of a Presence. All are required and must be safe for concurrent use; only Ask may block.
+// PresenceDeps are the collaborators of a Presence. All are required and must be safe for concurrent use. Only Probe may block.
 type PresenceDeps struct {
 	Self   storage.BrokerID
 	Logger *slog.Logger
-	// Missed is for how long gossip has missed a broker, 0 while it sees it: Membership.Absent.
+	// Missed returns how long gossip has not seen a broker, or 0; see Membership.Absent.
 	Missed func(storage.BrokerID) time.Duration
-	// Registered are the brokers that the cluster consists of, this one included. It is called by Run alone.
+	// Registered returns all brokers of the cluster, including this one. Only Run calls it.
 	Registered func() []storage.BrokerID
-	// Ask asks a broker itself. Nil means that this very broker has answered.
+	// Ask contacts a broker directly, and returns nil only if that same broker responded.
 	Ask func(context.Context, storage.BrokerID) error
 }
 
-// Presence knows which brokers are there, for everything that decides by it. Gossip alone does not make a broker absent: its keys may be wrong, or its
-// port blocked. One that gossip misses is asked itself, and is there until a question has stayed without an answer.
+// Presence is the failure detector that decisions use. Gossip alone cannot mark a broker down, because its keys may be wrong or its port blocked. A broker that gossip misses is probed directly, and counts as alive until a probe fails.
 //
-// All methods are safe for concurrent use and never block. Run owns the goroutines; nothing is kept.
+// Queries are safe for concurrent use and never block. Run owns the goroutines. There is no persistent state.
 type Presence struct {
 	deps  PresenceDeps
 	told  rarely
@@ -58,23 +56,22 @@ type Presence struct {
 	asked map[storage.BrokerID]*asked
 }
 
-// asked is what is known of a broker by questions.
+// asked tracks the direct probes of one broker.
 type asked struct {
-	wanted     time.Time // when somebody last wanted to know
+	wanted     time.Time
 	underWay   bool
-	next       time.Time // not before that
+	next       time.Time // earliest time of the next probe
 	pause      time.Duration
-	heard      time.Time // its last answer
-	unanswered time.Time // when the last question began, if it got no answer
+	heard      time.Time
+	unanswered time.Time // start of the last probe, if it failed
 }
 
-// NewPresence returns a Presence that asks nobody before Run does.
+// NewPresence returns a Presence. Probing starts with Run.
 func NewPresence(deps PresenceDeps) *Presence {
 	return &Presence{deps: deps, asked: map[storage.BrokerID]*asked{}}
 }
 
-// Absent is for how long a broker has given no sign of life, neither by gossip nor by an answer; 0 while it is there, or may be: before Absent says that
-// one is gone, it was asked and did not answer.
+// Absent returns how long a broker has been down according to both gossip and direct probes. It returns 0 until a probe has failed.
 func (p *Presence) Absent(id storage.BrokerID) time.Duration {
 	if id == p.deps.Self {
 		return 0
@@ -91,18 +88,18 @@ func (p *Presence) Absent(id storage.BrokerID) time.Duration {
 		return missed
 	}
 	a.wanted = now
-	if !a.silent(now) || now.Sub(a.unanswered) > missed { // the question was asked before gossip lost it: there will be another
+	if !a.silent(now) || now.Sub(a.unanswered) > missed { // a probe from before gossip lost the broker is inconclusive
 		return 0
 	}
 	return max(1, min(missed, now.Sub(a.heard)))
 }
 
-// silent reports whether a broker was asked in vain and its last answer holds no more.
+// silent reports whether the last probe failed and the last response has expired.
 func (a *asked) silent(now time.Time) bool {
 	return !a.unanswered.IsZero() && now.Sub(a.heard) > answerHolds
 }
 
-// about is what is known of a broker, made where there was nothing; nil if there are too many. p.mu is held.
+// about returns a broker's state, creating it if needed, or nil if too many are tracked. Called with mu held.
 func (p *Presence) about(id storage.BrokerID) *asked {
 	a := p.asked[id]
 	if a == nil && len(p.asked) < maxBook {
@@ -116,7 +113,7 @@ func (p *Presence) about(id storage.BrokerID) *asked {
 // up to two seconds behind, and false before Run starts.
 func (p *Presence) Blind() bool { return p.blind.Load() }
 
-// Run asks the brokers that gossip misses until ctx ends, and returns nil after the last question.
+// Run probes the brokers that gossip misses until ctx is done. It waits for running probes and returns nil.
 func (p *Presence) Run(ctx context.Context) error {
 	var questions sync.WaitGroup
 	defer questions.Wait()
@@ -134,7 +131,7 @@ func (p *Presence) Run(ctx context.Context) error {
 	}
 }
 
-// look takes up the brokers that are missed, and judges how much this one sees. It returns the time of the look.
+// look starts tracking missing brokers and updates the Isolated flag. It returns the current time.
 func (p *Presence) look() time.Time {
 	all, seen := p.deps.Registered(), 0
 	now := time.Now()
@@ -147,7 +144,7 @@ func (p *Presence) look() time.Time {
 	return now
 }
 
-// due are the brokers that are to be asked now, those that wait longest first. It forgets who is seen or unwanted.
+// due marks due probes as in flight and returns their brokers, most overdue first. It drops brokers that gossip sees or that are no longer queried.
 func (p *Presence) due(now time.Time) (out []storage.BrokerID) {
 	p.mu.Lock()
 	known := slices.Collect(maps.Keys(p.asked))
@@ -177,7 +174,7 @@ func (p *Presence) due(now time.Time) (out []storage.BrokerID) {
 	return out
 }
 
-// ask puts one question.
+// ask sends one probe and records its result.
 func (p *Presence) ask(ctx context.Context, id storage.BrokerID) {
 	began := time.Now()
 	call, cancel := context.WithTimeout(ctx, askPatience)
@@ -185,26 +182,26 @@ func (p *Presence) ask(ctx context.Context, id storage.BrokerID) {
 	cancel()
 	p.note(id, began, err)
 	if missed := p.deps.Missed(id); err == nil && missed > 0 && p.told.may("unseen "+id.String(), tellPresenceEvery) {
-		p.deps.Logger.WarnContext(ctx, "gossip does not see a broker that answers when it is asked, and counts as there: look at the gossip_keys and the gossip ports of both",
+		p.deps.Logger.WarnContext(ctx, "gossip does not see a broker that responds to direct probes and counts as alive: check the gossip_keys and gossip ports of both",
 			"broker", id.String(), "unseen_for", missed.Round(time.Second).String())
 	}
 }
 
-// note takes what became of a question.
+// note records a probe's result and schedules the next one.
 func (p *Presence) note(id storage.BrokerID, began time.Time, err error) {
 	now := time.Now()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	a := p.asked[id] // never forgotten while a question is under way
+	a := p.asked[id] // never removed while in flight
 	a.underWay = false
 	switch {
 	case err == nil:
 		a.unanswered, a.heard, a.pause, a.next = time.Time{}, now, 0, now.Add(askAgain)
-	case now.Sub(began) > 2*askPatience: // this process stood still, and says nothing about the other
+	case now.Sub(began) > 2*askPatience: // this process was paused, so the result is meaningless
 	default:
 		backoff := pause.Backoff{First: firstPause, Most: longestPause}
 		a.unanswered = began
 		a.pause = backoff.After(a.pause)
-		a.next = began.Add(a.pause) // one that never answers is asked as often as one that refuses
+		a.next = began.Add(a.pause) // from the start, so timeouts and refusals have the same rate
 	}
 }

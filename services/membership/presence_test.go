@@ -101,7 +101,6 @@ func after(d time.Duration) {
 	synctest.Wait()
 }
 
-// TestGossipAloneMakesNobodyAbsent: a broker that gossip misses is there as long as it answers.
 func TestGossipAloneMakesNobodyAbsent(t *testing.T) {
 	inv.Covers(t, "INV-M16")
 	o := &others{n: 3}
@@ -120,7 +119,7 @@ func TestGossipAloneMakesNobodyAbsent(t *testing.T) {
 		if n := o.questions(2); n < 30 || n > 60 {
 			t.Errorf("%d questions in a minute to a broker that answers", n)
 		}
-		if n := o.logs.count("gossip does not see a broker that answers"); n != 1 {
+		if n := o.logs.count("gossip does not see a broker that responds"); n != 1 {
 			t.Errorf("told %d times", n)
 		}
 		if p.Blind() {
@@ -152,7 +151,7 @@ func TestGossipAloneMakesNobodyAbsent(t *testing.T) {
 	})
 }
 
-// TestWhoIsGoneIsAbsent: one that gossip misses and that refuses, or does not answer in time, is absent soon, for as long as gossip says.
+// Both refusals and timeouts count.
 func TestWhoIsGoneIsAbsent(t *testing.T) {
 	o := &others{n: 3}
 	watch(t, o, func(t *testing.T, p *Presence) {
@@ -188,7 +187,7 @@ func TestWhoIsGoneIsAbsent(t *testing.T) {
 	})
 }
 
-// TestManyAreAskedFewAtATime: and those that answer are found among those that do not.
+// Live brokers are still found among many dead ones.
 func TestManyAreAskedFewAtATime(t *testing.T) {
 	o := &others{n: 100}
 	watch(t, o, func(t *testing.T, p *Presence) {
@@ -210,7 +209,6 @@ func TestManyAreAskedFewAtATime(t *testing.T) {
 	})
 }
 
-// TestStandstillSaysNothing: a question that took far longer than it may was held up here.
 func TestStandstillSaysNothing(t *testing.T) {
 	p := NewPresence(PresenceDeps{Self: 1, Missed: func(storage.BrokerID) time.Duration { return time.Hour }})
 	p.Absent(2)

@@ -15,21 +15,21 @@ import (
 )
 
 const (
-	// maxRejoinDelay is the longest time between two looks for one broker, where many are missing.
+	// maxRejoinDelay caps the backoff for one address when many brokers are missing.
 	maxRejoinDelay = 30 * time.Second
 	seedsEvery     = time.Minute
 	bookEvery      = time.Second
-	// joinAtOnce bounds the addresses that one round asks, each of which may take streamTimeout.
+	// joinAtOnce limits the addresses tried per round. Each can take streamTimeout.
 	joinAtOnce = 4
 )
 
-// attempt is when an address is asked next.
+// attempt is the backoff state of one address.
 type attempt struct {
 	next  time.Time
 	delay time.Duration
 }
 
-// Run joins and keeps joined until ctx ends; then it tells the others that it leaves, closes, and returns nil.
+// Run maintains membership until ctx is done, then leaves gracefully and closes.
 func (m *Membership) Run(ctx context.Context) error {
 	tick := time.NewTicker(m.cfg.Rejoin)
 	defer tick.Stop()
@@ -56,7 +56,7 @@ func (m *Membership) Run(ctx context.Context) error {
 	}
 }
 
-// rejoin asks who is not there, and seeds, for their members.
+// rejoin contacts missing brokers and seeds that are due.
 func (m *Membership) rejoin(ctx context.Context, asked map[string]attempt, lastSeeds *time.Time) {
 	now := time.Now()
 	missing, alone, there := m.missing()
@@ -94,16 +94,16 @@ func (m *Membership) rejoin(ctx context.Context, asked map[string]attempt, lastS
 		asked[t] = a
 	}
 	if _, alone, _ := m.missing(); alone && len(failed) > 0 && ctx.Err() == nil && m.told.may("alone", time.Minute) {
-		m.log.WarnContext(ctx, "no other broker is found by gossip; looking on", "tried", strings.Join(failed, ", "))
+		m.log.WarnContext(ctx, "no other broker is found by gossip; retrying", "tried", strings.Join(failed, ", "))
 	}
 }
 
-// longestDelay is how long an address of so many is left alone at most: to ask a few costs nothing, and after a partition all wait for it.
+// longestDelay returns the backoff cap for the given number of addresses. It is short for a few, so that a partition heals quickly.
 func (m *Membership) longestDelay(of int) time.Duration {
 	return min(m.cfg.Rejoin*time.Duration(max(2, of)), maxRejoinDelay)
 }
 
-// missing returns the gossip addresses of known brokers that are not there, whether no other is there, and the addresses of those that are.
+// missing returns the gossip addresses of known brokers that are down, whether this broker has no peers, and the addresses of live nodes.
 func (m *Membership) missing() (addresses []string, alone bool, there map[string]bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -126,7 +126,7 @@ func (m *Membership) missing() (addresses []string, alone bool, there map[string
 	return addresses, alone, there
 }
 
-// join exchanges members with whoever listens at a host:port, at all addresses that its name has.
+// join exchanges member lists with target, trying each address that it resolves to.
 func (m *Membership) join(ctx context.Context, target string, there map[string]bool) error {
 	host, port, err := net.SplitHostPort(target)
 	if err != nil {
@@ -156,7 +156,7 @@ func (m *Membership) join(ctx context.Context, target string, there map[string]b
 	return err
 }
 
-// sendMeta sends what Update has left.
+// sendMeta broadcasts a pending Update.
 func (m *Membership) sendMeta() {
 	m.mu.Lock()
 	resend := m.resend
@@ -166,11 +166,11 @@ func (m *Membership) sendMeta() {
 		return
 	}
 	if err := m.list.UpdateNode(time.Second); err != nil {
-		m.log.Debug("what this broker tells of itself may reach the others late", "error", err)
+		m.log.Debug("gossip metadata update may be delayed", "error", err)
 	}
 }
 
-// leave tells the others, then closes.
+// leave announces this broker's departure and closes.
 func (m *Membership) leave() error {
 	m.ending.Lock()
 	defer m.ending.Unlock()
@@ -178,13 +178,13 @@ func (m *Membership) leave() error {
 		return nil
 	}
 	if err := m.list.Leave(leaveTimeout); err != nil {
-		m.log.Debug("the others will notice by themselves that this broker is gone", "error", err)
+		m.log.Debug("failed to announce leaving; peers will detect it", "error", err)
 	}
 	m.closed = true
 	return m.list.Shutdown()
 }
 
-// Close stops listening without a word to the others. Run does it by itself. A second call does nothing.
+// Close stops gossip without announcing it. It is idempotent, and unnecessary after Run.
 func (m *Membership) Close() error {
 	m.ending.Lock()
 	defer m.ending.Unlock()
@@ -195,8 +195,7 @@ func (m *Membership) Close() error {
 	return m.list.Shutdown()
 }
 
-// SetKeys replaces the keys while running, first the one that encrypts. To rotate, give every broker old and new, then new and old, then the
-// new alone. storage.ErrInvalid: a key of another length, none at all, or the gossip was opened without keys; nothing changes then.
+// SetKeys replaces the keys at runtime; the first one encrypts. To rotate, give all brokers [old, new], then [new, old], then [new]. It returns storage.ErrInvalid, changing nothing, for a bad key length or an attempt to turn encryption on or off.
 func (m *Membership) SetKeys(keys [][]byte) error {
 	if err := checkKeys(keys); err != nil {
 		return err
@@ -240,7 +239,7 @@ func checkKeys(keys [][]byte) error {
 	return nil
 }
 
-// notOurKey recognises the library's words for gossip that one side encrypts and the other can't read.
+// notOurKey recognizes memberlist's messages for mismatched encryption.
 func notOurKey(text string) bool {
 	return containsAny(strings.ToLower(text), "could decrypt", "decrypt packet failed", "unsupported encryption version", "encryption is configured but", "encryption is not configured")
 }
@@ -251,15 +250,14 @@ func (m *Membership) noteUnread(at string) {
 	m.unread, m.unreadAt = at, time.Now()
 }
 
-// Unreadable is the address of a broker whose gossip this one can't read, while it sees no other at all: its own keys are wrong then. Empty
-// otherwise.
+// Unreadable returns the address of a peer whose gossip cannot be decrypted, if this broker has no peers at all, which suggests that its own keys are wrong. Otherwise it returns "".
 func (m *Membership) Unreadable() string {
 	if _, alone, _ := m.missing(); !alone {
 		return ""
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.unread == "" || time.Since(m.unreadAt) > 2*maxRejoinDelay { // each is asked again within that
+	if m.unread == "" || time.Since(m.unreadAt) > 2*maxRejoinDelay { // a persistent mismatch would have recurred by now
 		return ""
 	}
 	return m.unread
@@ -275,7 +273,7 @@ func (m *Membership) tellKey(at string) {
 	}
 }
 
-// libraryLog passes on what the library says: at Debug, but for what a person has to know.
+// libraryLog forwards memberlist's log at Debug level, except for lines that need an operator.
 func (m *Membership) libraryLog() *log.Logger { return log.New((*libraryLines)(m), "", 0) }
 
 type libraryLines Membership
@@ -286,7 +284,7 @@ func (l *libraryLines) Write(b []byte) (int, error) {
 	text := strings.TrimSpace(string(b))
 	_, from, incoming := strings.Cut(text, "from=")
 	switch {
-	case incoming && notOurKey(text): // of its own calls join tells
+	case incoming && notOurKey(text): // join logs outgoing failures
 		m.tellKey(from)
 	case containsAny(text, "UDP probes failed", "without encryption", "queue full"):
 		if m.told.may(class(text), time.Minute) {
@@ -298,7 +296,7 @@ func (l *libraryLines) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// class is a line without what changes from one to the next.
+// class derives a rate-limiting key from a log line.
 func class(text string) string {
 	return strings.Map(func(r rune) rune {
 		if r >= '0' && r <= '9' {
@@ -318,13 +316,13 @@ func oneLine(err error) string {
 	return s[:min(len(s), 200)]
 }
 
-// rarely lets a thing be said once in a while. The zero value is ready.
+// rarely rate-limits log messages by key. The zero value is ready.
 type rarely struct {
 	mu   sync.Mutex
 	last map[string]time.Time
 }
 
-// maxTold bounds what is remembered; beyond it everything may be said again.
+// maxTold bounds the limiter, which resets when it is full.
 const maxTold = 256
 
 func (r *rarely) may(what string, every time.Duration) bool {

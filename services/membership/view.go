@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// maxMeta is the library's bound for what a node tells of itself.
+// maxMeta is memberlist's limit for node metadata.
 const maxMeta = 512
 
 // node is one process that gossips.
@@ -22,21 +22,21 @@ type node struct {
 	boot   storage.Boot
 	meta   Meta
 	gossip string
-	since  time.Time // that it was first heard of
+	since  time.Time // first seen
 	seen   time.Time
 	skew   time.Duration
 	skewed bool // skew was measured
 }
 
-// entry is what is known of a broker, there or not. The highest boot that was heard of counts.
+// entry holds a broker's last known addresses, from its highest boot.
 type entry struct {
 	Boot   storage.Boot
 	API    string
 	RPC    string
 	Raft   string
 	Gossip string
-	gone   time.Time // since when no process of it is there; zero while one is
-	// returns is how often it came back after it was gone.
+	gone   time.Time // when it went down; zero while alive
+	// returns counts its recoveries after being down.
 	returns uint64
 }
 
@@ -47,16 +47,16 @@ func (m *Membership) encode(meta Meta) ([]byte, error) {
 		Attributes: meta.Attributes, Version: meta.Version, Level: uint32(meta.Level), Load: meta.Load, State: meta.State,
 	})
 	if err != nil {
-		return nil, fmt.Errorf("encode what this broker tells of itself: %w: %w", storage.ErrInvalid, err)
+		return nil, fmt.Errorf("encode gossip metadata: %w: %w", storage.ErrInvalid, err)
 	}
 	if len(b) > maxMeta {
-		return nil, fmt.Errorf("what this broker tells of itself takes %d bytes, the limit is %d: use fewer or shorter attributes: %w",
+		return nil, fmt.Errorf("gossip metadata takes %d bytes, the limit is %d: use fewer or shorter attributes: %w",
 			len(b), maxMeta, storage.ErrTooLarge)
 	}
 	return b, nil
 }
 
-// decode reads what another node told. Nothing of it is trusted further than that.
+// decode parses a node's untrusted metadata.
 func decode(b []byte) (c storage.ClusterID, id storage.BrokerID, boot storage.Boot, meta Meta, err error) {
 	if len(b) > maxMeta {
 		return c, 0, 0, meta, fmt.Errorf("%d bytes of meta: %w", len(b), storage.ErrTooLarge)
@@ -75,7 +75,7 @@ func decode(b []byte) (c storage.ClusterID, id storage.BrokerID, boot storage.Bo
 	}, nil
 }
 
-// head is the node that counts for a broker: of the highest boot, and of two with one boot the one that was here first. m.mu is held.
+// head returns a broker's process with the highest boot, preferring the one seen first. Called with mu held.
 func (m *Membership) head(id storage.BrokerID) (name string, best *node) {
 	for k, n := range m.nodes {
 		if n.id != id {
@@ -88,7 +88,7 @@ func (m *Membership) head(id storage.BrokerID) (name string, best *node) {
 	return name, best
 }
 
-// noteSelf keeps the own node and entry. m.mu is held.
+// noteSelf applies m.meta to this broker's node and entry. Called with mu held.
 func (m *Membership) noteSelf() {
 	if n := m.nodes[m.name]; n != nil {
 		n.meta = m.meta
@@ -96,8 +96,7 @@ func (m *Membership) noteSelf() {
 	}
 }
 
-// note keeps what a node told in the book. One that starts tells no address before the cluster has judged it, and is where the broker was before until
-// then. m.mu is held.
+// note updates the address book from a node. A starting process publishes no addresses until the cluster admits it, so the old ones are kept. Called with mu held.
 func (m *Membership) note(n *node) {
 	e := m.book[n.id]
 	if e == nil {
@@ -105,7 +104,7 @@ func (m *Membership) note(n *node) {
 			return
 		}
 		if len(m.book) >= maxBook {
-			return // every member of a cluster has a place; this is for who makes brokers up
+			return // only forged broker IDs can reach the limit
 		}
 		e = &entry{}
 		m.book[n.id] = e
@@ -124,7 +123,7 @@ func (m *Membership) note(n *node) {
 	}
 }
 
-// Members returns the brokers that are there, this one included, by id. A broker that is only suspected counts as there.
+// Members returns the live brokers sorted by ID, including this one and suspected ones.
 func (m *Membership) Members() []Member {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -149,8 +148,7 @@ func (m *Membership) Members() []Member {
 	return out
 }
 
-// Skewed returns the brokers, this one too, whose clock is further than limit from the one that most of those that are there agree on. Where
-// no majority agrees, as between two, it can't be said who is wrong, and none is returned.
+// Skewed returns the brokers, possibly including this one, whose clocks differ from the majority's by more than limit. Without a majority it returns none.
 func (m *Membership) Skewed(limit time.Duration) map[storage.BrokerID]bool {
 	clocks := map[storage.BrokerID]time.Duration{}
 	for _, b := range m.Members() {
@@ -179,12 +177,12 @@ func skewed(clocks map[storage.BrokerID]time.Duration, limit time.Duration) map[
 	return out
 }
 
-// RaftAddress returns where a broker's Raft listens, as last known, whether it is there or not. It never blocks.
+// RaftAddress returns a broker's last known Raft address, even if it is down. It never blocks.
 func (m *Membership) RaftAddress(id storage.BrokerID) (string, bool) {
 	return m.address(id, func(e *entry) string { return e.Raft })
 }
 
-// Returns is how often this process saw a broker come back after it was gone. It never blocks.
+// Returns counts how often this process saw a broker recover after being down. It never blocks.
 func (m *Membership) Returns(id storage.BrokerID) uint64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -194,7 +192,7 @@ func (m *Membership) Returns(id storage.BrokerID) uint64 {
 	return 0
 }
 
-// RPCAddress returns where a broker takes calls of other brokers, as last known, whether it is there or not. It never blocks.
+// RPCAddress returns a broker's last known RPC address, even if it is down. It never blocks.
 func (m *Membership) RPCAddress(id storage.BrokerID) (string, bool) {
 	return m.address(id, func(e *entry) string { return e.RPC })
 }
@@ -208,8 +206,7 @@ func (m *Membership) address(id storage.BrokerID, of func(*entry) string) (strin
 	return "", false
 }
 
-// Absent returns for how long this process has seen nothing of a broker; 0 while it is there. For one that was never seen, or not since the
-// start, it counts from Open: what was before is not known.
+// Absent returns how long gossip has not seen a broker, or 0 if it is alive. For a broker that was never seen, it counts from Open.
 func (m *Membership) Absent(id storage.BrokerID) time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -226,8 +223,7 @@ func (m *Membership) Absent(id storage.BrokerID) time.Duration {
 	return max(time.Since(since), 1)
 }
 
-// Learn adds what is known of a broker from elsewhere: its addresses at a boot, such as those that it has registered, or at an unknown one (0), such as the answer
-// to joining. It replaces only what is known of an earlier boot: a broker that was moved is not to be looked for at its old addresses for ever.
+// Learn adds a broker's addresses from another source, such as its registration or a join response (boot 0). It replaces only addresses from an earlier boot, so that a moved broker can be found.
 func (m *Membership) Learn(id storage.BrokerID, boot storage.Boot, rpc, raft, gossip string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -244,7 +240,7 @@ func (m *Membership) Learn(id storage.BrokerID, boot storage.Boot, rpc, raft, go
 	m.announce()
 }
 
-// Forget drops what is known of brokers that were removed from the cluster, so that they are not looked for any more.
+// Forget drops removed brokers from the address book, so that they are no longer contacted.
 func (m *Membership) Forget(removed func(storage.BrokerID) bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -29,8 +29,7 @@ func (counting) Produce(context.Context, *v1.ProduceRequest) (*v1.ProduceRespons
 	return &v1.ProduceResponse{}, nil
 }
 
-// TestRequestBodiesHaveABudget: senders that do not finish hold no more than the budget; who comes beyond it is refused with a code that says to try
-// again, and is served once there is room.
+// Stalled senders stay within the budget. Further requests get a retryable error until there is room.
 func TestRequestBodiesHaveABudget(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	const size = 1 << 20
@@ -68,7 +67,7 @@ func TestRequestBodiesHaveABudget(t *testing.T) {
 		done <- err
 	}()
 	<-reading
-	if err := produce(); connect.CodeOf(err) != connect.CodeResourceExhausted || !strings.Contains(err.Error(), "try again") {
+	if err := produce(); connect.CodeOf(err) != connect.CodeResourceExhausted || !strings.Contains(err.Error(), "retry") {
 		t.Errorf("beyond the budget: %v", err)
 	} else if d := detailOf(t, err); d.GetReason() != v1.Reason_OVERLOADED || d.GetRetryDelay() == nil {
 		t.Errorf("beyond the budget, told as %v", d)

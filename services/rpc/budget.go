@@ -4,11 +4,10 @@ import (
 	"sync"
 )
 
-// smallHold is what a connection may hold of a budget's reserve.
+// smallHold is the most that a connection can hold and still use a budget's reserve.
 const smallHold = 256 << 10
 
-// budget is memory that the calls of one port share. A connection gets of it only while at least a third of what it then holds stays free, so that none can
-// take it all. An eighth is kept for those that hold little: however many large calls stand still, small ones are served. Safe for concurrent use.
+// budget limits the memory of one port's calls. A connection may hold at most three times what remains free, so none can take it all. An eighth is reserved for small users, so stalled large calls cannot starve them. It is safe for concurrent use.
 type budget struct {
 	mu      sync.Mutex
 	free    int64
@@ -20,7 +19,7 @@ func newBudget(bytes int64) *budget {
 	return &budget{free: bytes, reserve: bytes / 8, held: map[string]int64{}}
 }
 
-// take gives n bytes to who, or reports that there is no room for them now.
+// take reserves n bytes for a peer and reports whether it succeeded.
 func (b *budget) take(who string, n int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()

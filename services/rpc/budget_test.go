@@ -7,7 +7,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 )
 
-// TestSmallCallsFindRoom: whatever connections that stand still hold, and however many they are, there is room for a small call.
+// Stalled connections cannot starve small calls.
 func TestSmallCallsFindRoom(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	b := newBudget(384 << 20)

@@ -22,13 +22,12 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// Two bytes of JSON can become a message of a hundred. So a large request is counted before it is built, its records are built one by one, and a json
-// payload becomes the bytes that are stored without a message for each of its values.
+// Two bytes of JSON can decode to a 100-byte message. To bound memory, the fields of a large request are counted first, records are decoded one at a time, and json payloads are converted directly to their stored bytes.
 
 const (
-	// countFrom is the size from which on a request is counted: below it nothing can grow beyond what a request may have in any case.
+	// countFrom is the size from which fields are counted. Smaller requests cannot expand past the request limit.
 	countFrom = 64 << 10
-	// valueBytes is what one value of a json payload takes of an answer's memory.
+	// valueBytes estimates the response memory per JSON value.
 	valueBytes = 100
 )
 
@@ -55,7 +54,7 @@ func (c jsonCodec) read(ctx context.Context, src io.Reader, msg any) error {
 	if !ok {
 		data, err := io.ReadAll(src)
 		if err != nil {
-			return err // as it came: Connect tells its own errors by identity
+			return err // unwrapped, because Connect compares its errors by identity
 		}
 		buf = bytes.NewBuffer(data)
 	}
@@ -82,7 +81,7 @@ func (c jsonCodec) read(ctx context.Context, src io.Reader, msg any) error {
 	return c.JSONCodec.UnmarshalRead(ctx, buf, msg)
 }
 
-// binaryCodec is the one of brokers and SDKs, with large requests bounded in the same way: an empty message takes two bytes there, too.
+// binaryCodec bounds large binary requests in the same way, because an empty message also takes only two bytes.
 type binaryCodec struct{ *codec.Codec }
 
 // UnmarshalRead implements connect.Codec.
@@ -99,7 +98,7 @@ func (c binaryCodec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) 
 	return c.Codec.UnmarshalRead(ctx, src, msg)
 }
 
-// countFields refuses what has too many fields, and, of the records of a produce, one that has. What does not parse is left to the codec.
+// countFields rejects a message, or a record of a produce request, with too many fields. It leaves syntax errors to the codec.
 func countFields(data []byte, produce bool) error {
 	fields := func(b []byte, limit storage.Limit, others int, each func(protowire.Number, []byte) error) error {
 		for n := 0; len(b) > 0; n++ {
@@ -132,7 +131,7 @@ func countFields(data []byte, produce bool) error {
 	})
 }
 
-// produce builds the records one by one, and leaves all else to the protobuf library.
+// produce decodes the records one at a time and leaves the other fields to the protobuf library.
 func (c jsonCodec) produce(data []byte, req *v1.ProduceRequest) error {
 	dec := jsontext.NewDecoder(bytes.NewBuffer(data))
 	if dec.PeekKind() != jsontext.KindBeginObject {
@@ -174,7 +173,7 @@ func (c jsonCodec) produce(data []byte, req *v1.ProduceRequest) error {
 		}
 	}
 	if _, err := dec.ReadToken(); err != io.EOF {
-		return errors.New("there is more behind the request")
+		return errors.New("unexpected data after the request")
 	}
 	if err := c.UnmarshalOptions.Unmarshal(rest.Bytes(), req); err != nil {
 		return err
@@ -218,7 +217,7 @@ func (c jsonCodec) records(dec *jsontext.Decoder) (out []*v1.Record, err error) 
 	return out, err
 }
 
-// ParseRecord reads a record as it stands in a JSON request; now is its time if it has none. The result may alias text.
+// ParseRecord decodes a record in the JSON request format. now is its default time. The result may alias text.
 func ParseRecord(text []byte, now storage.Time) (batch.Record, error) {
 	if !jsontext.Value(text).IsValid() {
 		return batch.Record{}, errors.New("not one JSON value")
@@ -230,12 +229,12 @@ func ParseRecord(text []byte, now storage.Time) (batch.Record, error) {
 	return RecordFrom(r, now)
 }
 
-// mayHoldJSON reports whether a small text may have json payloads: a name may be written with escapes.
+// mayHoldJSON reports whether text may contain a "json" field, possibly spelled with escapes.
 func mayHoldJSON(text []byte) bool {
 	return bytes.Contains(text, []byte("json")) || bytes.Contains(text, []byte(`\u`))
 }
 
-// record builds a record. In its text a number stands for each json payload, whose bytes are put in afterwards.
+// record decodes one record. Its json payloads are replaced by indexes during decoding and restored as bytes afterwards.
 func (c jsonCodec) record(raw jsontext.Value) (*v1.Record, error) {
 	text, payloads, err := lift(raw)
 	if err != nil {
@@ -246,7 +245,7 @@ func (c jsonCodec) record(raw jsontext.Value) (*v1.Record, error) {
 		return nil, err
 	}
 	put := func(p *v1.Payload) {
-		if j, ok := p.GetForm().(*v1.Payload_Json); ok && len(payloads) > 0 { // else the text is as it was
+		if j, ok := p.GetForm().(*v1.Payload_Json); ok && len(payloads) > 0 { // without payloads, nothing was replaced
 			p.Form = &v1.Payload_Data{Data: payloads[int(j.Json.GetNumberValue())]}
 		}
 	}
@@ -258,7 +257,7 @@ func (c jsonCodec) record(raw jsontext.Value) (*v1.Record, error) {
 	return r, nil
 }
 
-// lift takes the json payloads out of a record's text, which has no other field of that name. A small record without any is left as it is.
+// lift replaces each "json" field of a record with an index into payloads. A small record without one is returned unchanged.
 func lift(raw jsontext.Value) (text []byte, payloads [][]byte, err error) {
 	if len(raw) < countFrom && !mayHoldJSON(raw) {
 		return raw, nil, nil
@@ -272,7 +271,7 @@ func lift(raw jsontext.Value) (text []byte, payloads [][]byte, err error) {
 			if err := copyToken(to, from); err != nil {
 				return nil, nil, err
 			}
-			if k == jsontext.KindBeginObject && from.StackDepth() == 3 { // of the record, of its headers, of one of these
+			if k == jsontext.KindBeginObject && from.StackDepth() == 3 { // depth 3 is record, header list, header
 				headers++
 			}
 			if headers > storage.MaxHeaders {
@@ -312,15 +311,15 @@ func copyValue(to *jsontext.Encoder, from *jsontext.Decoder) (isJSON bool, err e
 	return isName && named(v, "json"), to.WriteValue(v)
 }
 
-// named reports whether a member's name, as it stands in the text, is this one.
+// named reports whether the quoted JSON name v equals name.
 func named(v jsontext.Value, name string) bool {
 	is, err := jsontext.AppendUnquote(nil, v)
 	return err == nil && string(is) == name
 }
 
-// canonical is what is stored of a json payload: see appendJSON, which does the same for one that came as a message.
+// canonical returns the stored form of a json payload. appendJSON does the same for a protobuf Value.
 func canonical(v jsontext.Value) ([]byte, error) {
-	if n := bytes.Count(v, []byte{','}); n > storage.MaxRecordBytes { // each of them is stored
+	if n := bytes.Count(v, []byte{','}); n > storage.MaxRecordBytes { // every comma is stored
 		return nil, storage.LimitRecord.Exceeded(0)
 	}
 	dec := jsontext.NewDecoder(bytes.NewBuffer(v))
@@ -352,9 +351,9 @@ func canonical(v jsontext.Value) ([]byte, error) {
 	return out, err
 }
 
-// exact reports whether f has every digit of the number that it was read from. It takes no memory: there may be millions.
+// exact reports whether f preserves every digit of text. It avoids allocation, because a request may have millions of numbers.
 func exact(text string, f float64) bool {
-	const always = 15 // so many digits any float64 has
+	const always = 15 // digits that a float64 always preserves
 	if len(text) <= always && !strings.ContainsAny(text, "eE") {
 		return true
 	}
@@ -363,7 +362,7 @@ func exact(text string, f float64) bool {
 	return bytes.Equal(want, digits(again[:0], strconv.FormatFloat(f, 'e', max(len(want), 1)-1, 64)))
 }
 
-// digits appends those of a number's text that count, whatever its exponent.
+// digits appends the significant digits of a number, ignoring its exponent.
 func digits(b []byte, text string) []byte {
 	for i := 0; i < len(text) && text[i] != 'e' && text[i] != 'E'; i++ {
 		if text[i] >= '0' && text[i] <= '9' && (text[i] != '0' || len(b) > 0) {
@@ -373,8 +372,7 @@ func digits(b []byte, text string) []byte {
 	return bytes.TrimRight(b, "0")
 }
 
-// parseJSON returns the value of b if writing it again gives the same value, whatever its spacing and the order of its fields; else nil. Text that only
-// looks like a value (1.10 may be a version) has to come out as the same bytes.
+// parseJSON parses b if that is lossless apart from whitespace and field order, and otherwise returns nil. A scalar must round-trip exactly, because text such as 1.10 may not be a number.
 func parseJSON(b []byte) *structpb.Value {
 	again, err := canonical(b)
 	if err != nil || !bytes.Equal(again, b) && again[0] != '{' && again[0] != '[' {
@@ -383,7 +381,7 @@ func parseJSON(b []byte) *structpb.Value {
 	return readValue(jsontext.NewDecoder(bytes.NewBuffer(again)))
 }
 
-// readValue builds the next value of text that is known to be good.
+// readValue decodes the next value of validated JSON.
 func readValue(dec *jsontext.Decoder) *structpb.Value {
 	t, err := dec.ReadToken()
 	if err != nil {
@@ -423,7 +421,7 @@ func readValue(dec *jsontext.Decoder) *structpb.Value {
 	return structpb.NewStructValue(s)
 }
 
-// JSONValues is how many values the payloads of a record have at most if they are JSON.
+// JSONValues returns an upper bound on the number of JSON values in a record's payloads.
 func JSONValues(r *batch.Record) int {
 	n := 0
 	count := func(b []byte) {
@@ -439,7 +437,7 @@ func JSONValues(r *batch.Record) int {
 	return n
 }
 
-// HoldValues takes room for n values of json payloads in the memory that answers may have, as Scratch does for bytes. False: there is none now.
+// HoldValues charges n JSON values to the response memory budget. It returns false if the budget is exhausted.
 func HoldValues(ctx context.Context, n int) bool {
 	s, ok := ctx.Value(scratchKey{}).(*scratch)
 	if !ok || n == 0 {

@@ -17,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestLargeRequestsReadTheSame: a request that is built record by record holds what the protobuf library reads, and has the same faults.
+// Record-by-record decoding gives the same results and errors as the protobuf library.
 func TestLargeRequestsReadTheSame(t *testing.T) {
 	inv.Covers(t, "INV-O6")
 	c := newJSONCodec()
@@ -67,7 +67,7 @@ func TestLargeRequestsReadTheSame(t *testing.T) {
 	}
 }
 
-// TestRequestsOfPeople: a byte order mark is no part of a request, and who writes text where a payload belongs is shown how one looks.
+// A byte order mark is ignored, and a string in place of a payload gets an example.
 func TestRequestsOfPeople(t *testing.T) {
 	for _, value := range []string{`{"text":"x"}`, `{"json":"x"}`} { // without and with json payloads, they are read in two ways
 		req := &v1.ProduceRequest{}
@@ -82,7 +82,7 @@ func TestRequestsOfPeople(t *testing.T) {
 	}
 }
 
-// TestLargeRequestsStaySmall: no text of the size that a request may have takes many times that in memory, and what is beyond a limit is refused as that.
+// Decoding memory is proportional to the request size, and limits produce limit errors.
 func TestLargeRequestsStaySmall(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	many := func(what string) string {

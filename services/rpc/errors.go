@@ -1,5 +1,4 @@
-// Package rpc is what the public services share on the wire: the catalogue that gives every error its Connect code and Reason, the handler
-// that mounts the services with their limits, codec, CORS, health and reflection, and the conversion of payloads.
+// Package rpc holds the transport code that the services share: the mapping of errors to Connect codes and Reasons; the HTTP handler with its limits, codecs, CORS, health and reflection; payload conversion; and calls between brokers.
 package rpc
 
 import (
@@ -65,11 +64,11 @@ var codes = map[v1.Reason]connect.Code{
 	v1.Reason_UNIMPLEMENTED:       connect.CodeUnimplemented,
 }
 
-// sentinels gives each error of the vocabulary its Reason. The first that errors.Is finds counts, so the more telling ones come first.
+// sentinels maps sentinel errors to Reasons. The first match wins, so more specific errors come first.
 var sentinels = []struct {
 	err    error
 	reason v1.Reason
-	retry  time.Duration // 0: the same call will not do better later
+	retry  time.Duration // 0 if not retryable
 }{
 	{batch.ErrUnknownCodec, v1.Reason_UNKNOWN_CODEC, 0},
 	{storage.ErrTooLarge, v1.Reason_LIMIT_EXCEEDED, 0},
@@ -104,14 +103,13 @@ var sentinels = []struct {
 	{storage.ErrUnavailable, v1.Reason_UNAVAILABLE, 100 * time.Millisecond},
 	{storage.ErrInvalid, v1.Reason_INVALID_ARGUMENT, 0},
 	{context.DeadlineExceeded, v1.Reason_DEADLINE, 0},
-	{objectstore.ErrUnavailable, v1.Reason_UNAVAILABLE, time.Second}, // what a bucket that an operator has named says of itself
+	{objectstore.ErrUnavailable, v1.Reason_UNAVAILABLE, time.Second}, // from a bucket that an operator specified
 	{objectstore.ErrThrottled, v1.Reason_UNAVAILABLE, time.Second},
 	{objectstore.ErrNoBucket, v1.Reason_INVALID_ARGUMENT, 0},
 	{objectstore.ErrDenied, v1.Reason_INVALID_ARGUMENT, 0},
 }
 
-// Error is a failure with its Reason already decided, for what the vocabulary has no sentinel. Text and Metadata travel to the client: no
-// record bytes, tokens or secrets.
+// Error is an error with an explicit Reason. Text and Metadata are sent to the client, so they must not contain record data, tokens or secrets.
 type Error struct {
 	Reason   v1.Reason
 	Text     string
@@ -134,10 +132,10 @@ func (e *Error) Error() string {
 // Unwrap gives the cause.
 func (e *Error) Unwrap() error { return e.Cause }
 
-// Starting is the key of the Metadata of a broker that does not serve yet and will by itself: whoever waits gets an answer.
+// Starting is the Metadata key that marks a broker as starting, so that clients can wait for it.
 const Starting = "starting"
 
-// Fail is an Error of the given text.
+// Fail returns an Error with a formatted message.
 func Fail(reason v1.Reason, metadata map[string]string, format string, args ...any) *Error {
 	return &Error{Reason: reason, Text: fmt.Sprintf(format, args...), Metadata: metadata}
 }
@@ -190,10 +188,10 @@ func attachResults(ctx context.Context, ce *connect.Error) *connect.Error {
 	return ce.WithDetail(detail)
 }
 
-// internalText is all that a client hears of an error that no catalogue entry covers: its own text might say anything.
+// internalText replaces the message of an unmapped error, which might contain sensitive data.
 const internalText = "internal error; the broker's log has the details"
 
-// Describe returns the code, text and detail of an error, and whether the catalogue knew it.
+// Describe returns an error's code, message and detail, and whether it has a known mapping.
 func Describe(err error) (connect.Code, string, *v1.ErrorDetail, bool) {
 	code, text, detail, known := classify(err)
 	if l, ok := errors.AsType[*storage.LimitError](err); ok && detail.GetReason() == v1.Reason_LIMIT_EXCEEDED {
@@ -236,12 +234,11 @@ func classify(err error) (connect.Code, string, *v1.ErrorDetail, bool) {
 	return connect.CodeInternal, internalText, &v1.ErrorDetail{Reason: v1.Reason_INTERNAL}, false
 }
 
-// wire makes the Connect error of any error. Errors that Connect itself made (a message over the limit, a body that does not parse) keep
-// their code and text and get the fitting Reason, unless an error of ours is the cause. The detail names the request, if that has an id.
+// wire converts err to a Connect error with a Reason and the request ID. Connect's own errors keep their code and message where possible, unless they wrap an *Error.
 func wire(err error, request string) (_ *connect.Error, known bool) {
 	withDetail := func(ce *connect.Error, d *v1.ErrorDetail) *connect.Error {
 		if request != "" {
-			metadata := map[string]string{"request_id": request} // a map of its own: others may be told the same Error
+			metadata := map[string]string{"request_id": request} // copy, because an Error can be shared between calls
 			maps.Copy(metadata, d.GetMetadata())
 			d.Metadata = metadata
 		}
@@ -257,13 +254,13 @@ func wire(err error, request string) (_ *connect.Error, known bool) {
 		if len(ce.Details()) > 0 {
 			return ce, true
 		}
-		if errors.As(err, &own) { // of ours, from below: Connect has put words of its own around it
+		if errors.As(err, &own) { // Connect has wrapped one of our errors
 			code, text, detail, _ := Describe(own)
 			return withDetail(connect.NewError(code, text).WithCause(err), detail), true
 		}
 		reason := v1.Reason_INTERNAL
 		switch ce.Code() {
-		case connect.CodeUnknown: // Connect's word for a message that it could not even begin to decode
+		case connect.CodeUnknown: // Connect's code for an undecodable message
 			return withDetail(connect.NewError(connect.CodeInvalidArgument, ce.Message()).WithCause(err), &v1.ErrorDetail{Reason: v1.Reason_INVALID_ARGUMENT}), true
 		case connect.CodeResourceExhausted:
 			return wire(tooLarge(storage.LimitRequest), request)

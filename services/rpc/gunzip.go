@@ -9,8 +9,7 @@ import (
 	"connectrpc.com/connect/v2/connectgzip"
 )
 
-// gunzip takes gzip in requests, and gives it in the answers of those calls that compress them. A thousand bytes can become a million: Connect ends a message
-// that grows beyond the limit, only a few of them grow at a time, and what they have grown to is counted: see grown.
+// gunzip is Connect's gzip compressor with limited concurrent decompression, because input can expand a thousandfold. Connect enforces the message size limit, and chargeDecompressed accounts for the result.
 type gunzip struct {
 	*connectgzip.Compressor
 	growing chan struct{}
@@ -18,7 +17,7 @@ type gunzip struct {
 
 func newGunzip() gunzip { return gunzip{connectgzip.New(), make(chan struct{}, runtime.GOMAXPROCS(0))} }
 
-// Decompress implements connect.Compressor. The message is all there, so whoever waits waits for processors only.
+// Decompress implements connect.Compressor. The input is already buffered, so a slot is held only for CPU work.
 func (g gunzip) Decompress(src io.Reader) (io.ReadCloser, error) {
 	g.growing <- struct{}{}
 	done := sync.OnceFunc(func() { <-g.growing })
@@ -41,7 +40,7 @@ func (r inflating) Close() error {
 	return r.ReadCloser.Close()
 }
 
-// grown takes what a message has become by decompression from the budget of request bodies, or refuses it.
+// grown raises the call's body reservation to the decompressed size, or returns errBodyBudget.
 func grown(ctx context.Context, bytes int) error {
 	h, ok := ctx.Value(holdKey{}).(*hold)
 	if !ok || h.more(int64(bytes)-h.taken.Load()) {

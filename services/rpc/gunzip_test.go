@@ -15,7 +15,6 @@ import (
 	"github.com/malachilog/malachi/services/rpc/codec"
 )
 
-// TestGzipIsCountedAsWhatItBecomes: a message of a thousand bytes that becomes a million takes the memory of a million.
 func TestGzipIsCountedAsWhatItBecomes(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	const size = 1 << 20

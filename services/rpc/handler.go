@@ -28,13 +28,13 @@ import (
 // maxMessageBytes bounds a received message: a request of the largest size with the framing of its fields.
 const maxMessageBytes = storage.MaxRequestBytes + 64<<10
 
-// rootText is what a person sees who opens the API port in a browser.
+// rootText is shown when the API port is opened in a browser.
 const rootText = `This is the API port of a Malachi broker: Connect, gRPC and gRPC-Web.
 To list topics: GET /malachi.v1.AdminService/ListTopics?encoding=json&message=%7B%7D
 The status page is on the operations port (default 4041).
 `
 
-// Services are the three public services.
+// Services holds the public services.
 type Services struct {
 	Produce malachiv1connect.ProduceServiceHandler
 	Fetch   malachiv1connect.FetchServiceHandler
@@ -51,11 +51,11 @@ type Deps struct {
 	Health grpchealth.Checker
 	// Cluster is the id of the cluster; empty while it is not known.
 	Cluster string
-	// Refuse, if not nil, gives the error that every call is answered with.
+	// Refuse, if not nil, returns the error with which every call is rejected.
 	Refuse func() error
-	// Closing is closed when the server drains: who does not read then is not waited for.
+	// Closing is closed when the server drains, which shortens the write timeout.
 	Closing <-chan struct{}
-	// Origins are the sites whose pages may call, Hosts the names that calls may be for.
+	// Origins and Hosts list the allowed CORS origins and Host headers.
 	Origins Origins
 	Hosts   Hosts
 }
@@ -77,7 +77,7 @@ func Handler(s Services, d Deps) http.Handler {
 			switch spec.Procedure {
 			case malachiv1connect.ProduceServiceProduceProcedure, malachiv1connect.FetchServiceFetchProcedure,
 				malachiv1connect.FetchServiceSubscribeProcedure, malachiv1connect.GroupServicePollProcedure:
-				// Batches are compressed by who built them; gzip on top makes these answers many times slower.
+				// Producers already compress batches, and gzip makes these responses many times slower.
 				return []connecthttp.Option{connecthttp.WithCompressMinBytes(math.MaxInt)}
 			}
 			return nil
@@ -96,11 +96,11 @@ func Handler(s Services, d Deps) http.Handler {
 	return identified(d.Hosts.Only(browsers.Handler(d.Origins.only(typed(patientAnswers(patientBodies(mux), d.Closing))))))
 }
 
-// typed answers a body of a type that no call has, such as that of a bare `curl -d`, with what is missing: the library's answer is empty.
+// typed explains an unsupported Content-Type, such as that of a plain `curl -d`. Connect's own response has no body.
 func typed(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		is := r.Header.Get("Content-Type")
-		if start, ok := strings.CutSuffix(strings.ToLower(is), "charset=utf8"); ok { // as people write it: the library knows utf-8 only
+		if start, ok := strings.CutSuffix(strings.ToLower(is), "charset=utf8"); ok { // a common misspelling that Connect rejects
 			r.Header.Set("Content-Type", start+"charset=utf-8")
 		}
 		known := func(prefix string) bool { return strings.HasPrefix(strings.ToLower(is), prefix) }
@@ -118,7 +118,7 @@ func typed(next http.Handler) http.Handler {
 	})
 }
 
-// interceptor gives every error its catalogue entry, keeps a panic to its call, and marks answers as not to be cached.
+// interceptor maps errors, recovers from panics, sets response headers and applies the response memory budget.
 func (d Deps) interceptor(budget *budget) connect.ServerInterceptor {
 	return func(next connect.ServerFunc) connect.ServerFunc { return d.intercept(budget, next) }
 }
@@ -157,7 +157,7 @@ func (d Deps) intercept(budget *budget, next connect.ServerFunc) connect.ServerF
 		ctx, cancel := early(ctx)
 		defer cancel()
 		ctx, held := withScratch(ctx, budget)
-		defer held.release() // the answer was encoded, or never will be
+		defer held.release() // the response is encoded or abandoned by now
 		return next(ctx, spec, stream)
 	}
 }

@@ -17,13 +17,13 @@ func RangeKey(id storage.RangeID) *intrav1.RangeKey {
 	return &intrav1.RangeKey{Topic: id.Topic[:], Timeline: uint64(id.Timeline), Seq: id.Seq}
 }
 
-// ParseSegmentKey reads what SegmentKey made. storage.ErrInvalid.
+// ParseSegmentKey is the inverse of SegmentKey. Errors: storage.ErrInvalid.
 func ParseSegmentKey(k *intrav1.SegmentKey) (storage.SegmentID, error) {
 	r, err := ParseRangeKey(k.GetRange())
 	return storage.SegmentID{Range: r, Seq: k.GetSeq()}, err
 }
 
-// ParseRangeKey reads what RangeKey made. storage.ErrInvalid.
+// ParseRangeKey is the inverse of RangeKey. Errors: storage.ErrInvalid.
 func ParseRangeKey(k *intrav1.RangeKey) (storage.RangeID, error) {
 	id := storage.RangeID{Timeline: storage.Timeline(k.GetTimeline()), Seq: k.GetSeq()}
 	if copy(id.Topic[:], k.GetTopic()) != len(id.Topic) || len(k.GetTopic()) != len(id.Topic) || id.Topic.IsZero() {

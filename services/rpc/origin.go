@@ -17,22 +17,21 @@ func thisMachine(host string) bool {
 	return host == "localhost" || strings.HasSuffix(host, ".localhost") || ip != nil && ip.IsLoopback()
 }
 
-// Origins are the web origins, like https://app.example.net, whose pages may use the API, beside those that this machine serves: the broker asks nobody who
-// they are.
+// Origins lists the web origins, such as https://app.example.net, that may use the API in addition to loopback origins. The API has no authentication.
 type Origins []string
 
-// Check says what is wrong with the list.
+// Check validates the list.
 func (o Origins) Check() error {
 	for _, origin := range o {
 		u, err := url.Parse(origin)
 		if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" || strings.Contains(u.Host, "*") || strings.Trim(u.Path, "/")+u.RawQuery+u.Fragment != "" || u.User != nil {
-			return fmt.Errorf("%q: want http:// or https://, the host, and its port if it has one of its own", origin)
+			return fmt.Errorf("%q: want http:// or https://, the host, and an optional port", origin)
 		}
 	}
 	return nil
 }
 
-// sameOrigin is an origin as browsers spell it.
+// sameOrigin formats an origin as browsers send it.
 func sameOrigin(u *url.URL) string {
 	host := strings.ToLower(u.Host)
 	if port := map[string]string{"http": ":80", "https": ":443"}[u.Scheme]; port != "" {
@@ -52,12 +51,11 @@ func (o Origins) allow(origin string) bool {
 	})
 }
 
-// only refuses what a browser sends for a page of another site. Such a page reads no answer, and a body of a type that a call has needs a leave that it does
-// not get; but a GET it may send, and what a proxy answers for us we do not see.
+// only rejects browser requests from disallowed sites. CORS alone is not enough: a GET needs no preflight, and a proxy may approve preflights on the broker's behalf.
 func (o Origins) only(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if o.foreign(r) {
-			http.Error(w, "pages of another site may not call this broker: see allowed_origins in its configuration", http.StatusForbidden)
+			http.Error(w, "cross-origin request denied: see allowed_origins in the broker's configuration", http.StatusForbidden)
 			return
 		}
 		next.ServeHTTP(w, r)
@@ -72,18 +70,16 @@ func (o Origins) foreign(r *http.Request) bool {
 	switch r.Header.Get("Sec-Fetch-Site") {
 	case "same-origin", "none":
 		return false
-	case "": // an old browser, or none: it names the origin of a GET only to another one
+	case "": // not a browser, or an old one, which sends Origin on a GET only across origins
 		return plain && origin != ""
 	}
 	return plain || r.Method == http.MethodPost && strings.HasPrefix(r.URL.Path, "/"+malachiv1connect.AdminServiceName+"/")
 }
 
-// Hosts are the names, beside those of loopback, that requests may be for. Nil: any.
+// Hosts lists the allowed Host headers in addition to loopback. Nil allows any.
 type Hosts []string
 
-// HostsOf returns the names that a listener serves: any, unless it is on
-// loopback or names are configured. A web site can point its own name at this
-// broker, and a browser then treats the site's pages as the broker's own.
+// HostsOf returns a listener's allowed hosts, which protect against DNS rebinding. Any host is allowed unless the listener is on loopback or names are configured.
 func HostsOf(listen, advertised string, allowed []string) Hosts {
 	names := append(Hosts{advertised}, allowed...)
 	if host, _, err := net.SplitHostPort(listen); err == nil && thisMachine(host) {
@@ -119,7 +115,7 @@ func (h Hosts) Only(next http.Handler) http.Handler {
 	})
 }
 
-// bare is a host without its port, as names are compared.
+// bare lowercases a host and removes its port, brackets and trailing dot.
 func bare(host string) string {
 	if h, _, err := net.SplitHostPort(host); err == nil {
 		host = h

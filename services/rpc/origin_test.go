@@ -32,7 +32,7 @@ func (p plans) ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopic
 	return &v1.ListTopicsResponse{}, nil
 }
 
-// TestPagesOfOtherSites: a page that the user's browser has open cannot have the broker do anything; programs and pages of this machine can, as before.
+// Programs and loopback origins are still allowed.
 func TestPagesOfOtherSites(t *testing.T) {
 	calls := 0
 	server := httptest.NewServer(Handler(Services{
@@ -85,7 +85,6 @@ func TestPagesOfOtherSites(t *testing.T) {
 	}
 }
 
-// TestPagesAreNoBrokers: a page of a site whose name points to this machine cannot speak for a broker.
 func TestPagesAreNoBrokers(t *testing.T) {
 	web := httptest.NewServer(PeerHandler(slog.New(slog.DiscardHandler), 1, func(s *connect.Server) {
 		intrav1connect.RegisterReplicaServiceHandler(s, talker{log: slog.New(slog.DiscardHandler)})

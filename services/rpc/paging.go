@@ -25,12 +25,12 @@ func Page(p *v1.PageRequest, kind string) (size int, after string, err error) {
 	}
 	b, err := base64.RawURLEncoding.DecodeString(p.GetPageToken())
 	if err != nil || len(b) < len(kind) || string(b[:len(kind)]) != kind {
-		return 0, "", Fail(v1.Reason_INVALID_ARGUMENT, nil, "page_token is not one that this list gave out")
+		return 0, "", Fail(v1.Reason_INVALID_ARGUMENT, nil, "page_token is not valid for this list")
 	}
 	return size, string(b[len(kind):]), nil
 }
 
-// PageToken is the token of the page that begins behind an entry.
+// PageToken returns the token for the page that starts after the given entry.
 func PageToken(kind, after string) string {
 	return base64.RawURLEncoding.EncodeToString([]byte(kind + after))
 }

@@ -14,21 +14,20 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// A peer that makes no progress for so long is given up: a body that stops coming, an answer that nobody reads.
+// Timeouts for peers that stop sending a request or reading a response.
 const (
 	bodyPatience  = 30 * time.Second
 	writePatience = 30 * time.Second
-	// writePiece is how much of an answer must be taken within writePatience.
+	// writePiece is how much a peer must read within writeTimeout.
 	writePiece = 256 << 10
-	// lookAt is how often a write that waits for its peer looks whether it is still worth it.
+	// lookAt is how often a blocked write checks for a timeout.
 	lookAt = time.Second
 )
 
-// answerMargin is how long before its caller's deadline a call ends here: what became of it must reach the caller, who would otherwise be left with
-// nothing but his own clock. Of a short time it is an eighth.
+// answerMargin is how long before the caller's deadline the server ends a call, so that the caller learns the outcome. It is capped at an eighth of the remaining time.
 const answerMargin = 150 * time.Millisecond
 
-// early gives ctx an end at which an answer still reaches the caller.
+// early shortens ctx's deadline to leave time for the response.
 func early(ctx context.Context) (context.Context, context.CancelFunc) {
 	at, ok := ctx.Deadline()
 	if !ok {
@@ -37,7 +36,7 @@ func early(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithDeadline(ctx, at.Add(-min(answerMargin, time.Until(at)/8)))
 }
 
-// stalled reports whether a peer that has taken nothing of an answer for so long is given up. A server that drains waits for nobody who does not read.
+// stalled reports whether a write that started at since has timed out. The timeout is short while the server drains.
 func stalled(since time.Time, closing <-chan struct{}) bool {
 	patience := writePatience
 	select {
@@ -48,7 +47,7 @@ func stalled(since time.Time, closing <-chan struct{}) bool {
 	return time.Since(since) >= patience
 }
 
-// Patient wraps a listener so that a write to a peer that does not read fails in time, and soon once closing is closed.
+// Patient wraps a listener so that writes to a peer that stops reading time out, sooner once closing is closed.
 func Patient(l net.Listener, closing <-chan struct{}) net.Listener {
 	return patientListener{l, closing}
 }
@@ -72,7 +71,7 @@ type patientConn struct {
 	closing <-chan struct{}
 }
 
-// CloseWrite is the connection's own, if it has one: the server ends with it where a peer still sends.
+// CloseWrite half-closes the connection if supported. net/http uses it when the peer is still sending.
 func (c patientConn) CloseWrite() error {
 	if w, ok := c.Conn.(interface{ CloseWrite() error }); ok {
 		return w.CloseWrite()
@@ -100,7 +99,7 @@ func (c patientConn) Write(b []byte) (n int, err error) {
 	return n, nil
 }
 
-// patientAnswers does for the streams of HTTP/2 what Patient does for connections: there a peer that does not read one stream reads the others.
+// patientAnswers applies the write timeout to each HTTP/2 stream, because a peer can stall one stream and read the others.
 func patientAnswers(h http.Handler, closing <-chan struct{}) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.ProtoMajor >= 2 {
@@ -118,13 +117,13 @@ type patientWriter struct {
 	control *http.ResponseController
 	closing <-chan struct{}
 	timer   *time.Timer
-	began   atomic.Pointer[time.Time] // when the write that is under way began; nil: there is none
+	began   atomic.Pointer[time.Time] // start of the current write, or nil
 }
 
 // Unwrap lets http.ResponseController find the server's writer.
 func (w *patientWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
-// within runs a write, which fails if the peer takes nothing for too long.
+// within runs write under the stall timer.
 func (w *patientWriter) within(write func()) {
 	now := time.Now()
 	w.began.Store(&now)
@@ -134,7 +133,7 @@ func (w *patientWriter) within(write func()) {
 	w.began.Store(nil)
 }
 
-// look ends the stream if the write that is under way has stalled, and else looks again.
+// look fails the current write if it has stalled, and otherwise rearms the timer.
 func (w *patientWriter) look() {
 	began := w.began.Load()
 	if began == nil {
@@ -144,7 +143,7 @@ func (w *patientWriter) look() {
 		w.timer.Reset(lookAt)
 		return
 	}
-	_ = w.control.SetWriteDeadline(time.Unix(1, 0)) // the write says what has become of it
+	_ = w.control.SetWriteDeadline(time.Unix(1, 0)) // the write reports the error
 }
 
 // Write implements http.ResponseWriter.
@@ -161,18 +160,16 @@ func (w *patientWriter) Write(b []byte) (n int, err error) {
 
 // Flush implements http.Flusher.
 func (w *patientWriter) Flush() {
-	w.within(func() { _ = w.control.Flush() }) // the next write meets the error
+	w.within(func() { _ = w.control.Flush() }) // the next write reports the error
 }
 
-// bodyBudget bounds the memory of all request bodies of one port that are being read or used: senders that do not finish must not take a
-// broker's memory. It holds the journal's bound of waiting bytes and half as much again.
+// bodyBudget limits the total memory of one port's request bodies, so that slow senders cannot exhaust it. It is 1.5 times the journal's limit of pending bytes.
 const bodyBudget = 384 << 20
 
-// errBodies refuses a body for which there is no room.
-var errBodies = &Error{Reason: v1.Reason_OVERLOADED, Text: "too many bytes of requests are under way; try again in a moment", Retry: 50 * time.Millisecond, Cause: storage.ErrOverloaded}
+// errBodies rejects a request when bodyBudget is exhausted.
+var errBodies = &Error{Reason: v1.Reason_OVERLOADED, Text: "too many request bytes are in flight; retry shortly", Retry: 50 * time.Millisecond, Cause: storage.ErrOverloaded}
 
-// patientBodies wraps a handler so that a body which stops coming fails in time, and that all bodies together stay within a budget. What is beyond
-// it is refused with errBodies before it is read.
+// patientBodies applies an idle timeout and a shared memory budget to request bodies. Reads beyond the budget fail with errBodyBudget.
 func patientBodies(h http.Handler) http.Handler { return boundedBodies(h, bodyBudget) }
 
 func boundedBodies(h http.Handler, bytes int64) http.Handler {
@@ -188,10 +185,10 @@ func boundedBodies(h http.Handler, bytes int64) http.Handler {
 	})
 }
 
-// maxBody is what a body can take of memory at most: what is longer than a message may be is read and thrown away.
+// maxBody caps the memory charged for one body. Data past the message limit is discarded.
 const maxBody = 2 * storage.MaxRequestBytes
 
-// hold is what one call has taken of the budget of bodies.
+// hold is one call's share of the body budget.
 type hold struct {
 	budget *budget
 	who    string
@@ -200,7 +197,7 @@ type hold struct {
 
 type holdKey struct{}
 
-// more takes n further bytes, or reports that there is no room for them now.
+// more reserves n more bytes and reports whether it succeeded.
 func (h *hold) more(n int64) bool {
 	if n = min(n, maxBody-h.taken.Load()); n <= 0 {
 		return true
@@ -212,7 +209,7 @@ func (h *hold) more(n int64) bool {
 	return true
 }
 
-// release gives the budget back: the call has ended, and its message with it, or lives on in the journal, which has a bound of its own.
+// release returns the reservation when the call ends. Data that remains in the journal has its own limit.
 func (h *hold) release() { h.budget.release(h.who, h.taken.Swap(0)) }
 
 type patientBody struct {
@@ -240,7 +237,7 @@ func (b *patientBody) Close() error {
 
 // Read implements io.Reader.
 func (b *patientBody) Read(p []byte) (int, error) {
-	// A deadline costs little, but a body comes in many pieces: it is moved when half of it is used up.
+	// Extend the deadline only when half of it has passed, because a body takes many reads.
 	if now := time.Now(); b.until.Sub(now) < bodyPatience/2 {
 		b.until = now.Add(bodyPatience)
 		if err := b.control.SetReadDeadline(b.until); err != nil {
@@ -251,7 +248,7 @@ func (b *patientBody) Read(p []byte) (int, error) {
 	if !b.held.more(int64(n)) {
 		return 0, errBodies
 	}
-	if err != nil { // the end, or a failure: what comes later on this connection has its own time
+	if err != nil { // clear the deadline for the connection's next request
 		if clearErr := b.control.SetReadDeadline(time.Time{}); clearErr != nil && err == io.EOF {
 			return n, clearErr
 		}

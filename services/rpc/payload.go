@@ -50,7 +50,7 @@ func notNil(b []byte) []byte {
 
 func errNumber() error {
 	return Fail(v1.Reason_INVALID_JSON_NUMBER, map[string]string{"limit": "±(2^53-1)"},
-		"a number in a json payload lies beyond ±(2^53-1) and would be changed by JSON readers: send the payload as text")
+		"a number in a json payload is outside ±(2^53-1) and would be altered by JSON parsers: send the payload as text")
 }
 
 // appendJSON writes v as canonical JSON (RFC 8785): members ordered by the UTF-16 units of their names, shortest escapes, numbers as
@@ -149,7 +149,7 @@ func appendString(b []byte, s string) []byte {
 	return append(b, '"')
 }
 
-// Payload returns bytes in the form that a reader asked for. b nil means absent and gives nil. Text and data alias b.
+// Payload converts b to the requested encoding, or returns nil if b is nil. The result may alias b.
 func Payload(b []byte, enc v1.Encoding) *v1.Payload {
 	if b == nil {
 		return nil
@@ -178,7 +178,7 @@ func RecordFrom(r *v1.Record, now storage.Time) (batch.Record, error) {
 	out := batch.Record{Key: key, Value: value, Time: now}
 	if t := r.GetTime(); t != nil {
 		if err := t.CheckValid(); err != nil || t.AsTime().Before(time.Unix(0, math.MinInt64)) || t.AsTime().After(time.Unix(0, math.MaxInt64)) {
-			return batch.Record{}, Fail(v1.Reason_INVALID_RECORD, nil, "record time is out of range: years 1678 to 2261 can be kept")
+			return batch.Record{}, Fail(v1.Reason_INVALID_RECORD, nil, "record time is out of range: years 1678 to 2261 are supported")
 		}
 		out.Time = storage.Time(t.AsTime().UnixNano())
 	}
@@ -192,7 +192,7 @@ func RecordFrom(r *v1.Record, now storage.Time) (batch.Record, error) {
 	return out, nil
 }
 
-// RecordTo converts a stored record for a reader. The result aliases r, which must stay unchanged until it was sent.
+// RecordTo converts a stored record to its API form. The result aliases r, which must not change until it is sent.
 func RecordTo(r *batch.Record, appended storage.Time, enc v1.Encoding) *v1.FetchedRecord {
 	out := &v1.FetchedRecord{
 		Key: Payload(r.Key, enc), Value: Payload(notNil(r.Value), enc), Time: Timestamp(r.Time), AppendTime: Timestamp(appended),

@@ -21,10 +21,10 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ErrHolderFailed: the copy that was to be read from could not ship verified batches up to the end that it claims.
-var ErrHolderFailed = errors.New("the holder cannot ship what it claims")
+// ErrHolderFailed means that a source replica could not supply valid batches up to the end that it reported.
+var ErrHolderFailed = errors.New("source replica cannot supply the data it reported")
 
-// refusals gives each error of the vocabulary that brokers tell each other its number, the more telling ones first.
+// refusals maps sentinel errors to their codes between brokers. More specific errors come first.
 var refusals = []struct {
 	err     error
 	refusal intrav1.Refusal
@@ -55,7 +55,7 @@ var refusals = []struct {
 	{storage.ErrUnavailable, intrav1.Refusal_REFUSAL_UNAVAILABLE, connect.CodeUnavailable},
 }
 
-// RefusalOf is the number of an error of the vocabulary; REFUSAL_UNAVAILABLE for any other.
+// RefusalOf returns err's inter-broker code, or REFUSAL_UNAVAILABLE if it has none.
 func RefusalOf(err error) intrav1.Refusal {
 	for _, r := range refusals {
 		if errors.Is(err, r.err) {
@@ -65,7 +65,7 @@ func RefusalOf(err error) intrav1.Refusal {
 	return intrav1.Refusal_REFUSAL_UNAVAILABLE
 }
 
-// PeerError is what one broker tells another of an error; nil for none.
+// PeerError encodes err for another broker. It returns nil for nil.
 func PeerError(err error) *intrav1.PeerError {
 	if err == nil {
 		return nil
@@ -73,7 +73,7 @@ func PeerError(err error) *intrav1.PeerError {
 	return &intrav1.PeerError{Refusal: RefusalOf(err), Text: err.Error(), OutcomeUnknown: errors.Is(err, storage.ErrOutcomeUnknown)}
 }
 
-// FromPeer is the error that PeerError told of, with the sentinels it had; nil for none.
+// FromPeer decodes a PeerError into an error that matches the original sentinels. It returns nil for nil.
 func FromPeer(broker storage.BrokerID, e *intrav1.PeerError) error {
 	if e == nil {
 		return nil
@@ -85,7 +85,7 @@ func FromPeer(broker storage.BrokerID, e *intrav1.PeerError) error {
 	return fmt.Errorf("broker %s: %.300s: %w", broker, e.GetText(), err)
 }
 
-// Refused is the sentinel of a number; storage.ErrUnavailable for one that this build does not know.
+// Refused returns the sentinel for a code, or storage.ErrUnavailable for an unknown code.
 func Refused(n intrav1.Refusal) error {
 	for _, r := range refusals {
 		if r.refusal == n {
@@ -95,8 +95,7 @@ func Refused(n intrav1.Refusal) error {
 	return storage.ErrUnavailable
 }
 
-// PeerCallError turns what a call to another broker failed with into the vocabulary: the error that the broker told of, or
-// storage.ErrUnavailable. Whether the call was carried out is not known then: callers that need it say storage.ErrOutcomeUnknown themselves.
+// PeerCallError converts a failed call to another broker into the error that it reported, or storage.ErrUnavailable. In the latter case the call may have taken effect; callers add storage.ErrOutcomeUnknown where that matters.
 func PeerCallError(ctx context.Context, broker storage.BrokerID, err error) error {
 	if err == nil {
 		return nil
@@ -112,29 +111,28 @@ func PeerCallError(ctx context.Context, broker storage.BrokerID, err error) erro
 		}
 	}
 	if cerr := ctx.Err(); cerr != nil {
-		return fmt.Errorf("broker %s does not answer: %w: %w", broker, storage.ErrUnavailable, cerr)
+		return fmt.Errorf("broker %s is unreachable: %w: %w", broker, storage.ErrUnavailable, cerr)
 	}
-	// As text: whoever asked this broker must not take the other one's Connect error for this one's own.
-	return fmt.Errorf("broker %s does not answer: %w: %s", broker, storage.ErrUnavailable, err.Error())
+	// Not wrapped, so that the peer's Connect error is not returned as this broker's own.
+	return fmt.Errorf("broker %s is unreachable: %w: %s", broker, storage.ErrUnavailable, err.Error())
 }
 
 // calledHeader names the broker that a call is for.
 const calledHeader = "Malachi-Broker"
 
-// misdirected reports whether a call is for another broker, whose address this one has taken over: with an empty disk it would vote for what that one held.
-// It is refused as by a broker that is not registered yet: nothing was done. A call that names nobody is for whoever listens here.
+// misdirected rejects a call meant for another broker that had this address. Otherwise a new broker with an empty disk could respond to a fence in its place. The code is the one that an unregistered broker returns, and means that the call had no effect. Calls without a target are accepted.
 func misdirected(ctx context.Context, self string) error {
 	info, ok := connect.CallInfoForServerContext(ctx)
 	if !ok {
 		return nil
 	}
 	if called := info.RequestHeader().Get(calledHeader); called != "" && called != self {
-		return connect.NewError(connect.CodeUnimplemented, fmt.Sprintf("broker %.20s was called, and broker %s listens here", called, self))
+		return connect.NewError(connect.CodeUnimplemented, fmt.Sprintf("the request is for broker %.20s, but this is broker %s", called, self))
 	}
 	return nil
 }
 
-// PeerHandler serves the calls of other brokers to self: register the services on the server that it hands to register.
+// PeerHandler returns the handler for inter-broker calls to self. register adds the services.
 func PeerHandler(log *slog.Logger, self storage.BrokerID, register func(*connect.Server)) http.Handler {
 	name := self.String()
 	server := connect.NewServer(func(next connect.ServerFunc) connect.ServerFunc {
@@ -144,7 +142,7 @@ func PeerHandler(log *slog.Logger, self storage.BrokerID, register func(*connect
 					if r == http.ErrAbortHandler {
 						panic(r)
 					}
-					log.ErrorContext(ctx, "panic in a call of another broker", "procedure", spec.Procedure, "panic", fmt.Sprint(r), "stack", string(debug.Stack()))
+					log.ErrorContext(ctx, "panic in an inter-broker call", "procedure", spec.Procedure, "panic", fmt.Sprint(r), "stack", string(debug.Stack()))
 					err = fmt.Errorf("panic in %s: %w", spec.Procedure, storage.ErrUnavailable)
 				}
 				err = peerWire(err)
@@ -164,12 +162,12 @@ func PeerHandler(log *slog.Logger, self storage.BrokerID, register func(*connect
 		connecthttp.WithReadMaxBytes(2*storage.MaxBatchBytes))
 	lending := codec.Lending(mux)
 	return patientBodies(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		// A site that has its own name point here can call what it likes; but its browser names the page, which no broker does.
+		// Protect against DNS rebinding: browsers send an Origin header, and brokers never do.
 		if r.Header.Get("Origin") != "" {
 			http.Error(w, "this port is for brokers", http.StatusForbidden)
 			return
 		}
-		if r.URL.Path == intrav1connect.ReplicaServiceShipProcedure { // the one that gives the memory back
+		if r.URL.Path == intrav1connect.ReplicaServiceShipProcedure { // the only handler that recycles its buffer
 			lending.ServeHTTP(w, r)
 			return
 		}
@@ -177,7 +175,7 @@ func PeerHandler(log *slog.Logger, self storage.BrokerID, register func(*connect
 	}))
 }
 
-// peerWire makes the Connect error of any error; Connect's own stay as they are.
+// peerWire converts err to a Connect error with a PeerError detail. Connect's own errors are unchanged.
 func peerWire(err error) error {
 	var ce *connect.Error
 	if err == nil || errors.As(err, &ce) && !ce.IsRemote() && !errors.Is(err, errBodies) {
@@ -208,7 +206,7 @@ type Peers struct {
 	clients map[way]*connect.Client
 }
 
-// way is an address, and who is called there; 0: whoever listens.
+// way is an address and the broker expected there, or 0 for any broker.
 type way struct {
 	address string
 	broker  storage.BrokerID
@@ -230,7 +228,7 @@ func NewPeers(address func(storage.BrokerID) (string, bool), secure *http.Transp
 	return &Peers{address: address, scheme: scheme, http: &http.Client{Transport: codec.InOnePiece(t)}, clients: map[way]*connect.Client{}}
 }
 
-// Client returns the way to a broker. Another one that listens at its address refuses the calls. storage.ErrUnavailable: no address of it is known.
+// Client returns a client whose calls only broker b accepts. It returns storage.ErrUnavailable if b's address is unknown.
 func (p *Peers) Client(b storage.BrokerID) (*connect.Client, error) {
 	address, ok := p.address(b)
 	if !ok {
@@ -239,7 +237,7 @@ func (p *Peers) Client(b storage.BrokerID) (*connect.Client, error) {
 	return p.to(way{address, b}), nil
 }
 
-// At returns the way to whoever listens at an address.
+// At returns a client for any broker at address.
 func (p *Peers) At(address string) *connect.Client { return p.to(way{address: address}) }
 
 func (p *Peers) to(w way) *connect.Client {
@@ -258,7 +256,7 @@ func (p *Peers) to(w way) *connect.Client {
 	return c
 }
 
-// calling has each call say for whom it is, and of which request.
+// calling adds the target broker and the request ID to each call.
 func calling(b storage.BrokerID) connect.ClientInterceptor {
 	name := b.String()
 	return func(next connect.ClientFunc) connect.ClientFunc {

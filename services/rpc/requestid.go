@@ -8,7 +8,7 @@ import (
 	"strings"
 )
 
-// requestIDHeader carries the id of a request and of its answer.
+// requestIDHeader carries the request ID in requests and responses.
 const requestIDHeader = "X-Request-Id"
 
 // maxRequestID bounds an id that a caller gives.
@@ -28,7 +28,7 @@ func identified(next http.Handler) http.Handler {
 	})
 }
 
-// withRequestID takes an id over that can stand in a header and in a log line.
+// withRequestID adds the request ID from the headers to ctx, if it is safe for headers and logs.
 func withRequestID(ctx context.Context, from interface{ Get(string) string }) context.Context {
 	strange := func(c rune) bool {
 		return !('a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || strings.ContainsRune("-_.:/+=@", c))
@@ -40,7 +40,7 @@ func withRequestID(ctx context.Context, from interface{ Get(string) string }) co
 	return context.WithValue(ctx, requestIDKey{}, id)
 }
 
-// requestID is the id of the request that ctx is of, or nothing.
+// requestID returns ctx's request ID, or "".
 func requestID(ctx context.Context) string {
 	id, _ := ctx.Value(requestIDKey{}).(string)
 	return id

@@ -26,7 +26,6 @@ func (s talker) Tail(ctx context.Context, _ *intrav1.TailRequest) (*intrav1.Tail
 	return &intrav1.TailResponse{}, nil
 }
 
-// TestOtherBrokersLearnTheRequest: what a broker asks others for a request stands in their logs under its id.
 func TestOtherBrokersLearnTheRequest(t *testing.T) {
 	var said bytes.Buffer
 	log := slog.New(RequestLog(slog.NewTextHandler(&said, nil)))

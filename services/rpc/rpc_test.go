@@ -280,7 +280,7 @@ func TestPayloadForms(t *testing.T) {
 	}
 }
 
-// A call without the header that every call needs is told which: curl prints nothing but the answer's body.
+// The explanation must be in the response body, because curl prints nothing else.
 func TestMissingContentTypeIsNamed(t *testing.T) {
 	h := Handler(Services{
 		Produce: malachiv1connect.UnimplementedProduceServiceHandler{}, Fetch: malachiv1connect.UnimplementedFetchServiceHandler{},

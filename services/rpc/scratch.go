@@ -8,18 +8,18 @@ import (
 )
 
 const (
-	// maxScratch is the largest piece that is kept for later calls.
+	// maxScratch is the largest buffer that is pooled.
 	maxScratch = 9 << 20
-	// pageBudget bounds the memory of all answers that are being made or sent: readers that do not read must not take a broker's memory.
+	// pageBudget limits the memory of all responses in progress, so that stalled consumers cannot exhaust it.
 	pageBudget = 512 << 20
-	// An answer's bytes stand in memory once as read and once encoded; as JSON they are base64 or escaped text, and built in steps.
+	// Memory per response byte: it is held once as read and once encoded. JSON adds base64 or escaping, and intermediate copies.
 	binaryCost, jsonCost = 2, 5
 )
 
-// scratches are pieces of memory that no call uses, per process like Connect's own buffers.
+// scratches is the process-wide pool of response buffers.
 var scratches = sync.Pool{New: func() any { return new([]byte) }}
 
-// scratch is what one call holds.
+// scratch tracks one call's response buffers and budget.
 type scratch struct {
 	budget *budget
 	who    string
@@ -41,9 +41,7 @@ func withScratch(ctx context.Context, all *budget) (context.Context, *scratch) {
 	return context.WithValue(ctx, scratchKey{}, s), s
 }
 
-// Scratch returns n bytes of any content for a response, or nil if the answers under way hold all the memory that answers may have. They are
-// the call's until it has ended, or, in a stream, until Sent: Connect has encoded what was sent by then. Outside of a call it is make. For the
-// handler's goroutine only.
+// Scratch returns an uninitialized n-byte response buffer, or nil if the budget is exhausted. It is valid until the call ends or ReleaseScratch is called. Outside a call it allocates. Only the handler's goroutine may call it.
 func Scratch(ctx context.Context, n int) []byte {
 	s, ok := ctx.Value(scratchKey{}).(*scratch)
 	if !ok {
@@ -61,7 +59,7 @@ func Scratch(ctx context.Context, n int) []byte {
 	return (*b)[:n]
 }
 
-// Sent gives back what Scratch has given in this call: nothing of it may be used any more.
+// Sent frees the call's Scratch buffers, which must not be used afterwards. Streams call it after each send.
 func Sent(ctx context.Context) {
 	if s, ok := ctx.Value(scratchKey{}).(*scratch); ok {
 		s.release()

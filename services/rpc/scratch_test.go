@@ -36,7 +36,6 @@ func TestScratchIsBoundedAndGivenBack(t *testing.T) {
 	}
 }
 
-// TestSilentPeersAreGivenUp: a body that stops coming and an answer that nobody reads end with an error, by a clock that the test owns.
 func TestSilentPeersAreGivenUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		near, far := net.Pipe()
@@ -67,7 +66,6 @@ func TestSilentPeersAreGivenUp(t *testing.T) {
 	}
 }
 
-// TestCallEndsBeforeItsCaller: there is time left to tell the caller what became of the call.
 func TestCallEndsBeforeItsCaller(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, c := range []struct{ patience, ends time.Duration }{

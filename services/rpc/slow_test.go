@@ -92,7 +92,7 @@ func (bigPages) Subscribe(ctx context.Context, r *v1.SubscribeRequest, s malachi
 	}
 }
 
-// TestReadersThatDoNotRead: they leave room for others, are given up after a while, and hold up no stop.
+// They also time out and do not delay shutdown.
 func TestReadersThatDoNotRead(t *testing.T) {
 	inv.Covers(t, "INV-O7", "INV-G6")
 	synctest.Test(t, func(t *testing.T) {

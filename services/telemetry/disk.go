@@ -7,25 +7,25 @@ import (
 )
 
 const (
-	// paceOver is the time over which the pace at which a disk fills is taken, so that what retention frees now and then counts.
+	// paceOver is the averaging window, long enough to include space that retention frees periodically.
 	paceOver = time.Hour
-	// paceFirst is how long a disk must have been watched before its pace says anything.
+	// paceFirst is the time needed before an estimate is reported.
 	paceFirst = 5 * time.Minute
-	// leftMost stands for a disk that does not fill.
+	// leftMost is reported for a disk that is not filling.
 	leftMost = 365 * 24 * time.Hour
 )
 
-// pace tells from the free space at each look when a disk will be full. Safe for concurrent use.
+// pace estimates when a disk will be full from samples of its free space. It is safe for concurrent use.
 type pace struct {
 	mu       sync.Mutex
-	at       time.Time // of the last look
-	free     uint64    // then
-	lost     float64   // bytes over span, both of which fade
+	at       time.Time // time of the last sample
+	free     uint64    // at the last sample
+	lost     float64   // bytes used during span; both decay exponentially
 	span     time.Duration
 	watching time.Duration
 }
 
-// left is how long it takes until no more than reserve is free.
+// left adds a sample and returns the estimated time until only the reserve is free.
 func (p *pace) left(now time.Time, free, reserve uint64) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()

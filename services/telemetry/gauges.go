@@ -13,19 +13,19 @@ import (
 	"github.com/malachilog/malachi/storage/journal"
 )
 
-// Gauges are read at every scrape, and none may wait for anything.
+// Gauges holds callbacks that run at every scrape. They must not block.
 type Gauges struct {
 	Journal       func() journal.Stats
 	StorageFailed func() bool
 	DiskFull      func() bool
 	Disk          func() (free, total uint64)
-	DiskReserve   func() uint64 // at so much free space nothing new is taken
+	DiskReserve   func() uint64 // free space below which writes are rejected
 	Serving       func() int    // open segments served here
 	Topics        func() int
 	Leaderless    func() int // metadata groups without a leader
-	// Short counts the segments of the topics led here that have fewer copies than wanted, and the bytes that are missing.
+	// Short returns the under-replicated segments and missing bytes of the topics that this broker coordinates.
 	Short func() (segments int, missing int64)
-	// Blocked counts the ranges of these topics that take no records.
+	// Blocked counts the ranges of those topics that reject writes.
 	Blocked func() int
 	// Lags is how many bytes of the segments served here each follower has not confirmed.
 	Lags func() map[storage.BrokerID]int64
@@ -35,14 +35,14 @@ type Gauges struct {
 	TopicName func(storage.TopicUID) (string, bool)
 	// Tier is the state of the object tier.
 	Tier func() Tier
-	// CertificateEnds is when the TLS certificate in use ends. Nil: there is none, and no gauge.
+	// CertificateEnds returns the TLS certificate's expiry. If nil, the gauge is omitted.
 	CertificateEnds func() time.Time
 }
 
-// Tier is what is in buckets, and what should be and is not.
+// Tier summarizes tiered storage and its upload backlog.
 type Tier struct {
 	WaitingBytes, StoredBytes uint64
-	// Oldest is the age of the oldest acknowledged byte that is in no bucket and should be.
+	// Oldest is the age of the oldest acknowledged data that awaits upload.
 	Oldest  time.Duration
 	Missing int  // objects
 	Trusted bool // this broker's clock
@@ -56,7 +56,7 @@ type GroupLag struct {
 	Expired      uint64 // records that retention deleted unread
 }
 
-// look is what one scrape has found out. Several may run at a time.
+// look holds the values of one scrape. Scrapes can run concurrently.
 type look struct {
 	journal             journal.Stats
 	tier                Tier
@@ -77,7 +77,7 @@ func (t *Telemetry) look(g *Gauges) *look {
 	return l
 }
 
-// observed collects what is read at every scrape.
+// observed collects observable instruments and their read functions.
 type observed struct {
 	meter metric.Meter
 	all   []metric.Observable
@@ -95,7 +95,7 @@ func (s *observed) gauge(name, unit, about string) metric.Int64ObservableGauge {
 	return c
 }
 
-// count and show have one value each.
+// count registers an observable counter without labels.
 func (s *observed) count(name, unit, about string, read func(*look) uint64) {
 	c, err := s.meter.Int64ObservableCounter(name, metric.WithUnit(unit), metric.WithDescription(about))
 	s.add(c, err)
@@ -114,7 +114,7 @@ func flag(on bool) int64 {
 	return 0
 }
 
-// ObserveReady registers the gauge that a broker has from its first moment on: one that never comes to serve is to be seen, too. Once.
+// ObserveReady registers the readiness gauge. Call it once, early, so that a broker that never becomes ready is visible.
 func (t *Telemetry) ObserveReady(ready func() bool) error {
 	_, err := t.provider.Meter(scope).Int64ObservableGauge("malachi.ready", metric.WithUnit("1"), metric.WithDescription("1 when the broker serves, as /readyz says."),
 		metric.WithInt64Callback(func(_ context.Context, o metric.Int64Observer) error {
@@ -176,7 +176,7 @@ func (s *observed) replicas(lags func() map[storage.BrokerID]int64) {
 	})
 }
 
-// others is the name of what is too much to be told one by one. No topic can have it.
+// others aggregates the series beyond the cardinality limit. It is not a valid topic name.
 const others = "_others"
 
 func (s *observed) groups(lags func() []GroupLag) {

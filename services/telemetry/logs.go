@@ -16,12 +16,11 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Log is a handler that also has its lines sent to a collector, once New has been given it and the environment asks for that. Parts of a broker log before its addresses
-// are known, and so before there is a collector to send to: they keep this handler.
+// Log is a handler that also exports records over OTLP, once New has attached a collector. This lets components keep loggers that they created before telemetry was set up.
 type Log struct {
 	slog.Handler
 	collector *atomic.Pointer[slog.Handler]
-	derive    []func(slog.Handler) slog.Handler // what was made of Handler, and is to be made of the collector's
+	derive    []func(slog.Handler) slog.Handler // WithAttrs and WithGroup calls to replay on the collector's handler
 }
 
 // NewLog returns a log whose lines go to h.
@@ -29,7 +28,7 @@ func NewLog(h slog.Handler) *Log {
 	return &Log{Handler: h, collector: new(atomic.Pointer[slog.Handler])}
 }
 
-// Handle implements slog.Handler. A collector never holds it up.
+// Handle implements slog.Handler. It never blocks on the collector.
 func (l *Log) Handle(ctx context.Context, r slog.Record) error {
 	if p := l.collector.Load(); p != nil {
 		to := *p
@@ -41,7 +40,7 @@ func (l *Log) Handle(ctx context.Context, r slog.Record) error {
 	return l.Handler.Handle(ctx, r)
 }
 
-// readable writes out what a collector has no type for, as a terminal would show it.
+// readable converts attributes that OTLP has no type for to strings.
 func readable(r slog.Record) slog.Record {
 	out := slog.NewRecord(r.Time, r.Level, r.Message, r.PC)
 	r.Attrs(func(a slog.Attr) bool {
@@ -81,7 +80,7 @@ type logs struct {
 	provider *sdklog.LoggerProvider
 }
 
-// newLogs returns nil if the environment does not ask for logs. It calls nobody.
+// newLogs returns nil unless the environment enables log export. It does not connect.
 func newLogs(ctx context.Context, cfg Config, log *slog.Logger) (*logs, error) {
 	protocol, err := pushWanted(os.Getenv, "LOGS")
 	if err != nil || protocol == "" || cfg.Log == nil {

@@ -16,7 +16,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestLogs: a collector gets the lines that a terminal gets, with values that can be read, from the time when it is known.
 func TestLogs(t *testing.T) {
 	got := make(chan *colpb.ExportLogsServiceRequest, 10)
 	s := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {

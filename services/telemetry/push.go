@@ -18,16 +18,16 @@ import (
 	"go.opentelemetry.io/otel/sdk/metric/metricdata"
 )
 
-// way is the way to a collector. It keeps from everybody else what goes wrong there, and tells it in the log when it begins and when it ends.
+// way hides export errors from the SDK, and logs when an outage starts and ends.
 type way struct {
 	log     *slog.Logger
 	what    string
-	reached atomic.Bool // by the last call
-	told    atomic.Bool // that it is not
+	reached atomic.Bool // the last export succeeded
+	told    atomic.Bool // the current outage was logged
 	closing atomic.Bool
 }
 
-// send has something sent, but for what would hold up a stop in vain.
+// send runs an export, skipping it during shutdown if the collector is unreachable.
 func (w *way) send(ctx context.Context, do func() error) {
 	if w.closing.Load() && !w.reached.Load() {
 		return
@@ -36,13 +36,13 @@ func (w *way) send(ctx context.Context, do func() error) {
 	w.reached.Store(err == nil)
 	switch {
 	case err != nil && !w.closing.Load() && w.told.CompareAndSwap(false, true):
-		w.log.WarnContext(ctx, w.what+" do not reach the OpenTelemetry collector; trying again", "error", err)
+		w.log.WarnContext(ctx, w.what+" do not reach the OpenTelemetry collector; retrying", "error", err)
 	case err == nil && w.told.CompareAndSwap(true, false):
 		w.log.InfoContext(ctx, w.what+" reach the OpenTelemetry collector again")
 	}
 }
 
-// close ends a provider. It waits for a collector only if that took what came last, and only for a moment.
+// close shuts down a provider. It waits briefly, and only if the last export succeeded.
 func (w *way) close(ctx context.Context, shutdown func(context.Context) error) {
 	w.closing.Store(true)
 	ctx, cancel := context.WithTimeout(ctx, lastPush)
@@ -58,10 +58,10 @@ type push struct {
 	way way
 }
 
-// lastPush is how long a stop waits for a collector that took the metrics before.
+// lastPush limits the flush at shutdown.
 const lastPush = time.Second
 
-// newPush makes the exporter that the environment asks for, or none: see pushWanted. It calls nobody.
+// newPush returns the metric exporter that the environment selects, or nil. It does not connect.
 func newPush(ctx context.Context, log *slog.Logger) (*push, error) {
 	protocol, err := pushWanted(os.Getenv, "METRICS")
 	if err != nil || protocol == "" {
@@ -76,8 +76,7 @@ func newPush(ctx context.Context, log *slog.Logger) (*push, error) {
 	return p, err
 }
 
-// pushWanted reads the standard variables of OpenTelemetry for METRICS, TRACES or LOGS: they are pushed once one of them names a collector, or asks for it. It returns the protocol,
-// or nothing. The SDK reads the same variables, but takes what it can't read for its own default.
+// pushWanted returns the OTLP protocol for METRICS, TRACES or LOGS from the standard variables, or "" if export is off. It validates them, because the SDK silently replaces invalid values with defaults.
 func pushWanted(env func(string) string, signal string) (protocol string, err error) {
 	first := func(names ...string) (string, string) {
 		for _, n := range names {
@@ -94,7 +93,7 @@ func pushWanted(env func(string) string, signal string) (protocol string, err er
 		return "", nil
 	case name != "":
 		if err := CheckEndpoint(endpoint); err != nil {
-			return "", fmt.Errorf("%s %.200q: %w", name, endpoint[strings.LastIndex(endpoint, "@")+1:], err) // a password may stand before it
+			return "", fmt.Errorf("%s %.200q: %w", name, endpoint[strings.LastIndex(endpoint, "@")+1:], err) // omit any credentials
 		}
 	}
 	switch name, p := first("OTEL_EXPORTER_OTLP_"+signal+"_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"); strings.ToLower(strings.TrimSpace(p)) {
@@ -107,7 +106,7 @@ func pushWanted(env func(string) string, signal string) (protocol string, err er
 	}
 }
 
-// CheckEndpoint reports why s is no address of a collector.
+// CheckEndpoint validates a collector URL.
 func CheckEndpoint(s string) error {
 	if u, err := url.Parse(s); err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {
 		return errors.New("want a URL such as http://collector:4318")

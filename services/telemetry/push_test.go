@@ -61,7 +61,7 @@ func collector(t *testing.T, take func(w http.ResponseWriter, m *colpb.ExportMet
 	t.Setenv("OTEL_METRIC_EXPORT_INTERVAL", "20")
 }
 
-// TestPush: a collector gets what Prometheus gets, those of topics included, and is told whose it is.
+// The collector gets the same metrics as Prometheus, with resource attributes.
 func TestPush(t *testing.T) {
 	names, from := make(chan string, 10000), make(chan string, 10000)
 	collector(t, func(_ http.ResponseWriter, m *colpb.ExportMetricsServiceRequest) {
@@ -85,7 +85,6 @@ func TestPush(t *testing.T) {
 	}
 }
 
-// TestPushToNobody: a collector that refuses is not asked again by a stop, and one that hangs is waited for only for a moment.
 func TestPushToNobody(t *testing.T) {
 	t.Run("refuses", func(t *testing.T) {
 		calls := make(chan struct{}, 10000)
@@ -118,7 +117,6 @@ func TestPushToNobody(t *testing.T) {
 	})
 }
 
-// TestWrongPushSettings: they keep no broker from starting.
 func TestWrongPushSettings(t *testing.T) {
 	t.Setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")
 	t.Setenv("OTEL_EXPORTER_OTLP_PROTOCOL", "smoke")

@@ -14,8 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// topics tells the counters of each topic to Prometheus and to a collector. There are ten for each of a thousand topics and more: instruments of the SDK would take twice the time of a
-// scrape.
+// topics exports per-topic counters to Prometheus and OTLP. With ten counters for a thousand topics, SDK instruments would double the scrape time.
 type topics struct {
 	flows *flows
 	start time.Time
@@ -58,7 +57,7 @@ var counters = func() []counter {
 	return all
 }()
 
-// each gives the counters of every topic that exists. Most topics are written through one broker and read through another: what was not used has none.
+// each yields the counters of each existing topic that was used through this broker, and then the overflow.
 func (s *topics) each(yield func(topic string, t *tallies)) {
 	name := s.name.Load()
 	if name == nil {

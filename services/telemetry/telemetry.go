@@ -1,5 +1,4 @@
-// Package telemetry binds what the broker's parts report to OpenTelemetry instruments and serves them to Prometheus. It is the only package
-// that imports the OpenTelemetry SDK. What is recorded is recorded per call and per batch, never per record, and carries no data of users.
+// Package telemetry exports the broker's metrics to Prometheus, and its metrics, traces and logs over OTLP. It is the only package that imports the OpenTelemetry SDK. It measures per call and per batch, never per record, and exports no user data.
 package telemetry
 
 import (
@@ -25,10 +24,10 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// Config says which broker this is to a collector that hears of many.
+// Config identifies this broker to a collector.
 type Config struct {
 	Version, Instance string
-	// Log is the broker's, if a collector may have it.
+	// Log, if not nil, is the handler whose records can be exported.
 	Log *Log
 }
 
@@ -38,9 +37,9 @@ const scope = "github.com/malachilog/malachi"
 type Telemetry struct {
 	provider *sdk.MeterProvider
 	registry *prometheus.Registry
-	push     *push   // nil: nobody asked for it
-	traces   *traces // the same
-	logs     *logs   // the same
+	push     *push   // nil if disabled
+	traces   *traces // nil if disabled
+	logs     *logs   // nil if disabled
 
 	calls          metric.Float64Histogram
 	quorum         metric.Float64Histogram
@@ -65,7 +64,7 @@ type (
 	requestKey struct{ operation, outcome string }
 )
 
-// New makes the instruments. If the environment names an OpenTelemetry collector, they are pushed there, too; nothing waits for it, and what is wrong with it is told in the log only.
+// New creates the instruments, and exporters if the environment names an OpenTelemetry collector. Export never blocks the broker, and its errors are only logged.
 func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 	t := &Telemetry{registry: prometheus.NewRegistry()}
 	t.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
@@ -123,10 +122,10 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 	return t, nil
 }
 
-// fine are the bounds for what a disk takes.
+// fine are histogram bounds in seconds.
 var fine = []float64{.0001, .00025, .0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10}
 
-// about names this broker to a collector. What the environment says goes before it.
+// about describes this broker to a collector. Environment attributes take precedence.
 func about(cfg Config) *resource.Resource {
 	own := resource.NewSchemaless(attribute.String("service.name", "malachi"), attribute.String("service.version", cfg.Version), attribute.String("service.instance.id", cfg.Instance))
 	if r, err := resource.Merge(own, resource.Environment()); err == nil {
@@ -140,7 +139,7 @@ func (t *Telemetry) Committed(waited time.Duration) {
 	t.quorum.Record(context.Background(), waited.Seconds())
 }
 
-// Barrier records how long the disk took to have a group of batches.
+// Barrier records the write latency of a journal commit group.
 func (t *Telemetry) Barrier(took time.Duration) {
 	t.barrier.Record(context.Background(), took.Seconds())
 }
@@ -156,7 +155,7 @@ func (t *Telemetry) Requested(operation string, err error, took time.Duration) {
 	t.requests.Record(context.Background(), took.Seconds(), o.(metric.MeasurementOption))
 }
 
-// class is what S3 and its like take money for: lists cost as much as writes.
+// class returns an operation's S3 pricing class. Listings are billed as writes.
 func class(operation string) string {
 	switch operation {
 	case "get", "head", "rules":
@@ -178,7 +177,7 @@ func (t *Telemetry) Call(procedure, code string, took time.Duration) {
 	t.calls.Record(context.Background(), took.Seconds(), o.(metric.MeasurementOption))
 }
 
-// Produced records one answered batch.
+// Produced records the outcome of one batch.
 func (t *Telemetry) Produced(topic storage.TopicUID, records, bytes int, outcome string, took time.Duration) {
 	o, ok := t.options.Load(outcome)
 	if !ok {
@@ -197,7 +196,7 @@ func (t *Telemetry) Produced(topic storage.TopicUID, records, bytes int, outcome
 	t.produceBytes.Add(context.Background(), int64(bytes), opt)
 }
 
-// Fetched records one page, or what kept it from being read.
+// Fetched records one page or failed fetch.
 func (t *Telemetry) Fetched(topic storage.TopicUID, records, bytes int, took time.Duration, err error) {
 	now := time.Now()
 	t.flows.add(topic, now, func(f *flow) {
@@ -216,10 +215,10 @@ func (t *Telemetry) Fetched(topic storage.TopicUID, records, bytes int, took tim
 
 // Handler serves the Prometheus text format.
 func (t *Telemetry) Handler() http.Handler {
-	return promhttp.HandlerFor(t.registry, promhttp.HandlerOpts{MaxRequestsInFlight: 16}) // a look at a disk that hangs outlives who asked for it
+	return promhttp.HandlerFor(t.registry, promhttp.HandlerOpts{MaxRequestsInFlight: 16}) // a scrape can block on a hung disk after its client has left
 }
 
-// Close ends the providers. It holds up nobody: see way.close.
+// Close shuts down the providers without waiting for an unreachable collector.
 func (t *Telemetry) Close(ctx context.Context) error {
 	if t.logs != nil {
 		t.logs.way.close(ctx, t.logs.provider.Shutdown)

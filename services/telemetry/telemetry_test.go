@@ -87,7 +87,7 @@ func TestScrapeStaysSmall(t *testing.T) {
 	}
 }
 
-// TestSeriesAreBounded: what is too much to be told one by one is told together, and no counter falls when topics come and go.
+// Excess series are aggregated, and no counter decreases as topics change.
 func TestSeriesAreBounded(t *testing.T) {
 	const topics = 3000
 	m := opened(t, topics)
@@ -133,7 +133,6 @@ func TestSeriesAreBounded(t *testing.T) {
 	}
 }
 
-// TestFailuresCountApart: what failed is no traffic.
 func TestFailuresCountApart(t *testing.T) {
 	m := opened(t, 0)
 	m.Produced(uid(1), 7, 70, "ok", time.Second)
@@ -152,7 +151,6 @@ func TestFailuresCountApart(t *testing.T) {
 	}
 }
 
-// TestDiskLeft: the time is that at the pace of the last hour, above the reserve.
 func TestDiskLeft(t *testing.T) {
 	var p pace
 	now, free := time.Unix(1_800_000_000, 0), uint64(1000e9)

@@ -9,19 +9,19 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// rateOver is the time over which a rate forgets: what happened so long ago counts for about a third of what happens now.
+// rateOver is the age at which an event's weight has decayed to 1/e.
 const rateOver = 10 * time.Second
 
 // Rate is records and bytes a second.
 type Rate struct{ Records, Bytes float64 }
 
-// rate sums up what happens, and forgets it by and by.
+// rate is an exponentially weighted moving average.
 type rate struct {
 	last time.Time
 	sum  Rate
 }
 
-// add counts what happened at a time, and returns how much a second that makes.
+// add records an event and returns the current rate.
 func (r *rate) add(now time.Time, records, bytes int) Rate {
 	kept := math.Exp(-float64(max(0, now.Sub(r.last))) / float64(rateOver))
 	r.last = now
@@ -29,7 +29,7 @@ func (r *rate) add(now time.Time, records, bytes int) Rate {
 	return Rate{r.sum.Records / rateOver.Seconds(), r.sum.Bytes / rateOver.Seconds()}
 }
 
-// tally is what was written, or read, since the start.
+// tally holds cumulative produce or fetch counters.
 type tally struct {
 	calls, failed, records, bytes uint64
 	took                          time.Duration // of calls that did not fail
@@ -49,26 +49,26 @@ func (t *tally) add(records, bytes int, took time.Duration, ok bool) {
 // tallies are the counters of one series.
 type tallies struct{ written, read tally }
 
-// flow is what is written to a topic and read from it.
+// flow is a topic's produce and fetch traffic.
 type flow struct {
 	written, read rate
-	total         *tallies // of the topic, or the one that many share
+	total         *tallies // its own counters, or the shared overflow
 }
 
-// flows are those of the topics that are in use; the zero id stands for all topics together. Safe for concurrent use.
+// flows tracks the traffic of active topics. The zero UID holds the total. It is safe for concurrent use.
 type flows struct {
 	mu sync.Mutex
 	of map[storage.TopicUID]*flow
-	// tidy is the number of topics at which those are dropped that are not in use any more.
+	// tidy is the size at which idle topics are dropped.
 	tidy int
-	// named is how many topics have a series of their own. Those that come when they are maxSeries share one, and stay with it: a counter must not fall.
+	// named counts topics with their own series. Topics beyond maxSeries share one and stay there, because counters must not decrease.
 	named  int
 	others tallies
 }
 
 const (
 	minFlows = 1000
-	// maxSeries is how many topics, or groups, are told one by one. With the one that stands for all others the SDK's limit of 2,000 sets is kept.
+	// maxSeries limits the labeled topics or groups, to stay within the SDK's limit of 2,000 attribute sets including the overflow.
 	maxSeries = 1998
 )
 
@@ -83,7 +83,7 @@ func (f *flows) add(topic storage.TopicUID, now time.Time, count func(*flow)) {
 	}
 }
 
-// open begins to count a topic. Called with mu held.
+// open starts tracking a topic, first dropping idle ones if there are many. Called with mu held.
 func (f *flows) open(id storage.TopicUID, now time.Time) {
 	if len(f.of) >= max(f.tidy, minFlows) {
 		maps.DeleteFunc(f.of, func(id storage.TopicUID, e *flow) bool {
@@ -101,7 +101,7 @@ func (f *flows) open(id storage.TopicUID, now time.Time) {
 	e := &flow{total: &f.others}
 	switch {
 	case id.IsZero():
-		e.total = &tallies{} // there are instruments for all topics together
+		e.total = &tallies{} // totals are exported by other instruments
 	case f.named < maxSeries:
 		e.total = &tallies{}
 		f.named++
@@ -122,7 +122,7 @@ func (f *flows) totals() (of map[storage.TopicUID]tallies, others tallies) {
 	return of, f.others
 }
 
-// Flow is how much was written to a topic and read from it here in about the last ten seconds. The zero id: of all topics.
+// Flow returns a topic's produce and fetch rates on this broker over about ten seconds. The zero UID selects all topics.
 func (t *Telemetry) Flow(topic storage.TopicUID) (written, read Rate) {
 	t.flows.mu.Lock()
 	defer t.flows.mu.Unlock()

@@ -19,8 +19,7 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// traces makes spans of what happens to batches whose first record has the W3C header traceparent, with the sampled flag. The record takes its context along, so each broker tells its
-// part by itself.
+// traces creates spans for batches whose first record has a sampled W3C traceparent header. The context travels in the record, so each broker reports independently.
 type traces struct {
 	sdktrace.SpanExporter
 	way      way
@@ -30,13 +29,13 @@ type traces struct {
 
 	mu     sync.Mutex
 	second int64
-	looked int // bytes in it
+	looked int // in the current second
 }
 
-// maxLooked is how many bytes of batches are looked at in a second. It costs about one percent of a core; the others are not traced.
+// maxLooked limits the batch bytes decoded per second, to about 1% of a core. Further batches are not traced.
 const maxLooked = 8 << 20
 
-// newTraces returns nil if the environment does not ask for traces. It calls nobody.
+// newTraces returns nil unless the environment enables tracing. It does not connect.
 func newTraces(ctx context.Context, cfg Config, log *slog.Logger, names *topics) (*traces, error) {
 	protocol, err := pushWanted(os.Getenv, "TRACES")
 	if err != nil || protocol == "" {
@@ -61,7 +60,7 @@ func (t *traces) ExportSpans(ctx context.Context, spans []sdktrace.ReadOnlySpan)
 	return nil
 }
 
-// look reports whether there is time to look at a batch.
+// look reports whether a batch fits in this second's decoding budget.
 func (t *traces) look(now time.Time, size int) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -75,7 +74,7 @@ func (t *traces) look(now time.Time, size int) bool {
 	return true
 }
 
-// parent is the context that the first record of a batch has, if it is sampled.
+// parent returns the trace context of a batch's first record, if it is sampled.
 func (t *traces) parent(b []byte) (context.Context, bool) {
 	h, err := batch.ParseHeader(b)
 	if err != nil || !t.look(time.Now(), int(h.PlainBytes)) {
@@ -95,7 +94,7 @@ func (t *traces) parent(b []byte) (context.Context, bool) {
 	return nil, false
 }
 
-// span tells of something that is over.
+// span records a completed span.
 func (t *traces) span(ctx context.Context, name string, topic storage.TopicUID, kind trace.SpanKind, from, to time.Time) context.Context {
 	if of := t.topics.name.Load(); of != nil {
 		if topic, ok := (*of)(topic); ok {
@@ -107,27 +106,27 @@ func (t *traces) span(ctx context.Context, name string, topic storage.TopicUID, 
 	return ctx
 }
 
-// produced tells of a batch that a quorum has: of its way through this broker, and in that of its wait for the quorum.
+// produced records a committed batch's produce span, with a child span for the quorum wait.
 func (t *traces) produced(topic storage.TopicUID, b []byte, began time.Time, appended storage.Time) {
 	ctx, ok := t.parent(b)
 	if !ok {
 		return
 	}
 	now, from := time.Now(), time.Unix(0, int64(appended))
-	if from.Before(began) || from.After(now) { // by the clock of another broker, or it was there before
+	if from.Before(began) || from.After(now) { // another broker's clock, or a duplicate
 		from = began
 	}
 	t.span(t.span(ctx, "produce", topic, trace.SpanKindServer, began, now), "quorum", topic, trace.SpanKindInternal, from, now)
 }
 
-// fetched tells of the first batch of a page.
+// fetched records a fetch span for the first batch of a page.
 func (t *traces) fetched(topic storage.TopicUID, b []byte, began time.Time) {
 	if ctx, ok := t.parent(b); ok {
 		t.span(ctx, "fetch", topic, trace.SpanKindServer, began, time.Now())
 	}
 }
 
-// Traces are called with batches that were written, and with the first one of each page that was read. Nil: nobody asked for traces.
+// Traces returns the hooks for produced batches and for the first batch of each page, or nil if tracing is off.
 func (t *Telemetry) Traces() (produced func(topic storage.TopicUID, b []byte, began time.Time, appended storage.Time), fetched func(topic storage.TopicUID, b []byte, began time.Time)) {
 	if t.traces == nil {
 		return nil, nil

@@ -34,7 +34,7 @@ func traced(t *testing.T, header string, codec batch.Codec) []byte {
 	return raw
 }
 
-// TestTraces: of a record with a sampled context there are three spans in its trace, and of others none.
+// A sampled record yields three spans, and other records none.
 func TestTraces(t *testing.T) {
 	spans := make(chan *tracepb.Span, 100)
 	s := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
@@ -79,7 +79,7 @@ func TestTraces(t *testing.T) {
 	}
 }
 
-// TestTracesTakeLittleTime: what is looked at in a second is bounded, but for one batch.
+// One batch per second is always allowed.
 func TestTracesTakeLittleTime(t *testing.T) {
 	tr, now := &traces{}, time.Unix(1_800_000_000, 0)
 	if !tr.look(now, 2*maxLooked) || tr.look(now, 1) || !tr.look(now.Add(time.Second), maxLooked/2) || !tr.look(now.Add(time.Second), maxLooked/2) || tr.look(now.Add(time.Second), 1) {
@@ -87,7 +87,6 @@ func TestTracesTakeLittleTime(t *testing.T) {
 	}
 }
 
-// TestNoTraces: by default there is nothing to call.
 func TestNoTraces(t *testing.T) {
 	if written, read := opened(t, 0).Traces(); written != nil || read != nil {
 		t.Error("traces are made and nobody asked for them")

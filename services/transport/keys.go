@@ -14,8 +14,7 @@ import (
 // maxKeys bounds the keys of a file.
 const maxKeys = 16
 
-// KeyFile is a file of gossip keys: one a line, base64 of 16, 24 or 32 bytes; the first encrypts, all decrypt. Empty lines and lines that
-// begin with # count for nothing.
+// KeyFile is a file of gossip keys, one per line, each the base64 of 16, 24 or 32 bytes. The first encrypts and all decrypt. Empty lines and lines starting with # are ignored.
 type KeyFile struct {
 	path string
 	deps Deps
@@ -77,8 +76,7 @@ func readKeys(path string) ([][]byte, error) {
 // Keys returns the keys as last read. The caller must not change them.
 func (k *KeyFile) Keys() [][]byte { return *k.keys.Load() }
 
-// Reload looks at the file once. If it changed, can be used and holds other keys, they are handed to use; if use refuses them, they are not
-// taken over. What can't be used is returned, and logged, once per change of the file.
+// Reload passes the keys to use if they have changed, and adopts them if use succeeds. An error is returned and logged once per change of the file.
 func (k *KeyFile) Reload(use func([][]byte) error) (bool, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -95,22 +93,21 @@ func (k *KeyFile) Reload(use func([][]byte) error) (bool, error) {
 		err = use(keys)
 	}
 	if err != nil {
-		k.deps.Logger.Warn("changed gossip keys can't be used; the ones before stay in use", "error", err)
+		k.deps.Logger.Warn("failed to reload gossip keys; keeping the previous ones", "error", err)
 		return false, err
 	}
 	k.keys.Store(&keys)
 	warnOpen(k.deps, "gossip keys", k.path)
-	k.deps.Logger.Info("gossip keys taken over", "file", k.path, "keys", len(keys))
+	k.deps.Logger.Info("gossip keys reloaded", "file", k.path, "keys", len(keys))
 	return true, nil
 }
 
-// Run looks at the file every few seconds until ctx ends, and hands new keys to use, one call at a time. It returns nil.
+// Run calls Reload every few seconds until ctx is done. It returns nil.
 func (k *KeyFile) Run(ctx context.Context, use func([][]byte) error) error {
 	return every(ctx, func() { _, _ = k.Reload(use) }) // Reload has logged it
 }
 
-// Check reads every file that is named as a start would, and reports all faults, each a *FileError. host is that of Source.Require, names are
-// those of Source.Expect.
+// Check validates the files as startup would, and reports each problem as a *FileError. host and names are as in Source.RequireHost and Source.RequireBrokerNames.
 func Check(files Files, host string, names []string, gossipKeys string) error {
 	var faults []error
 	if files != (Files{}) {

@@ -15,11 +15,10 @@ import (
 // handshakeByte is how a TLS connection begins; no HTTP request does.
 const handshakeByte = 0x16
 
-// strangerEvery is how often a listener tells of peers that speak the wrong way.
+// strangerEvery rate-limits a listener's TLS mismatch warnings.
 const strangerEvery = time.Minute
 
-// Watch wraps a listener, underneath TLS if it has any, so that a peer without TLS at a TLS port, or with TLS at a plain one, is told of in
-// one clear line a minute. It changes no byte: whoever reads refuses the peer as before. name is what the port is called in the line.
+// Watch wraps a raw listener to log, at most once a minute, plaintext peers on a TLS port and TLS peers on a plaintext port. It does not alter the traffic. name identifies the port in the log.
 func Watch(l net.Listener, name string, tls bool, deps Deps) net.Listener {
 	return &watched{Listener: l, name: name, tls: tls, deps: deps.withDefaults()}
 }
@@ -52,10 +51,10 @@ type watchedConn struct {
 	refused atomic.Bool // a peer without TLS at a TLS port
 }
 
-// refusalPatience bounds the wait for a refused peer to take its answer.
+// refusalPatience limits the wait for a rejected peer to read its response.
 const refusalPatience = time.Second
 
-// CloseWrite ends what is sent, so that who still sends can read an answer that was meant to be the last.
+// CloseWrite half-closes the connection, so that a peer that is still sending can read the response.
 func (c *watchedConn) CloseWrite() error {
 	if w, ok := c.Conn.(interface{ CloseWrite() error }); ok {
 		return w.CloseWrite()
@@ -63,7 +62,7 @@ func (c *watchedConn) CloseWrite() error {
 	return nil
 }
 
-// Close implements net.Conn. To close on a peer that still sends would reset the connection, and take the answer from it that says what is wrong.
+// Close implements net.Conn. It drains a rejected peer first, because a connection reset would discard the error response.
 func (c *watchedConn) Close() error {
 	if c.refused.CompareAndSwap(true, false) && c.CloseWrite() == nil && c.SetReadDeadline(time.Now().Add(refusalPatience)) == nil {
 		_, _ = io.CopyN(io.Discard, c.Conn, 1<<20) // until the peer closes, or long enough
@@ -99,8 +98,7 @@ func (l *watched) stranger(peer string) {
 	l.deps.Logger.Warn(text, slog.String("port", l.name), slog.String("address", l.Addr().String()), slog.String("peer", peer), slog.Int("more_before", more))
 }
 
-// RequireSecure refuses to listen at an address that other machines can reach without transport security, unless insecure says that it is
-// meant. The error, storage.ErrInvalid, is one line that says what to do.
+// RequireSecure returns storage.ErrInvalid for a non-loopback address without transport security, unless insecure is set.
 func RequireSecure(addr string, secure, insecure bool) error {
 	host, _, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -109,12 +107,11 @@ func RequireSecure(addr string, secure, insecure bool) error {
 	if secure || insecure || IsLoopback(host) {
 		return nil
 	}
-	return fmt.Errorf("%s can be reached from other machines and has no transport security: give it files of certificate, key and authorities"+
-		" (for gossip: of keys), listen on 127.0.0.1, or say insecure: true: %w", addr, storage.ErrInvalid)
+	return fmt.Errorf("%s can be reached from other machines and has no transport security: configure certificate, key and CA files"+
+		" (for gossip, a key file), listen on 127.0.0.1, or set insecure: true: %w", addr, storage.ErrInvalid)
 }
 
-// IsLoopback reports whether a host, as written in an address, is this machine alone. A name other than localhost is not: it may come to
-// mean anything.
+// IsLoopback reports whether host is a loopback IP or "localhost". Other names could resolve to anything.
 func IsLoopback(host string) bool {
 	ip := net.ParseIP(host)
 	return host == "localhost" || ip != nil && ip.IsLoopback()

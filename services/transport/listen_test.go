@@ -74,7 +74,7 @@ func TestKeyFile(t *testing.T) {
 			t.Errorf("a key is told: %v", err)
 		}
 	}
-	if n := log.count("the ones before stay in use"); n != 5 || len(k.Keys()) != 2 {
+	if n := log.count("keeping the previous ones"); n != 5 || len(k.Keys()) != 2 {
 		t.Fatalf("told %d times of 5 faults, %d keys", n, len(k.Keys()))
 	}
 	fail = refuse
@@ -147,7 +147,7 @@ func TestStrangersAreTold(t *testing.T) {
 	}
 }
 
-// TestWatchUnderTLS sees that the wrapper changes nothing for who speaks well.
+// The wrapper is transparent to valid TLS peers.
 func TestWatchUnderTLS(t *testing.T) {
 	ours := newAuthority(t)
 	a := mustOpen(t, issue(t, ours, want{name: "a"}), Deps{})

@@ -1,10 +1,8 @@
-// Package transport is how brokers and clients reach each other safely: TLS from files, mutual between brokers, the keys of the gossip, and
-// plain words for what goes wrong.
+// Package transport provides transport security: TLS for clients, mutual TLS (mTLS) between brokers, and gossip encryption keys.
 //
-// Files are looked at every few seconds by Run and taken over by new connections when they changed; connections that exist go on. A file
-// that can't be used leaves the last good ones in place and is told of once.
+// Run polls the files every few seconds. New connections use the changed files, and existing ones continue. An invalid file is logged once, and the last valid one stays in use.
 //
-// A Source and a KeyFile start no goroutine but in Run, and are safe for concurrent use. They never log or put into an error what a key says.
+// Source and KeyFile are safe for concurrent use and start no goroutines. Key material never appears in logs or errors.
 package transport
 
 import (
@@ -30,27 +28,26 @@ import (
 )
 
 const (
-	// lookEvery is how often files are looked at.
+	// lookEvery is how often files are checked for changes.
 	lookEvery = 3 * time.Second
 	// maxFileBytes bounds what is read of a file.
 	maxFileBytes = 1 << 20
-	// expiryWarning is how long before a certificate's end it is told of, once a day.
+	// expiryWarning is how long before a certificate expires the daily warning starts.
 	expiryWarning = 7 * 24 * time.Hour
-	// handshakeTimeout bounds a handshake that this side begins.
+	// handshakeTimeout limits outgoing handshakes.
 	handshakeTimeout = 5 * time.Second
 )
 
-// Files name PEM files: a certificate with what it was signed by, its private key, and the authorities that others' certificates are
-// verified against.
+// Files holds the paths of PEM files: a certificate chain, its private key, and the CAs for verifying peers.
 type Files struct {
 	Cert, Key string
-	// CA may be empty: then the Source serves TLS to anyone, and is no good between brokers.
+	// CA is optional for serving clients, and required for mTLS between brokers.
 	CA string
 }
 
-// FileError says which file can't be used, what is wrong with it, and what to do, in one line.
+// FileError describes an unusable file and how to fix it.
 type FileError struct {
-	// What the file should hold: "certificate", "private key", "authorities", "gossip keys".
+	// What is the kind of file: "certificate", "private key", "CA" or "gossip keys".
 	What string
 	Path string
 	// Fault is what is wrong, Advice what to do.
@@ -77,9 +74,9 @@ func (e *FileError) Unwrap() []error {
 
 // Deps are the collaborators of a Source or KeyFile.
 type Deps struct {
-	// Logger takes what reloading finds. Default: none.
+	// Logger receives reload events. Default: none.
 	Logger *slog.Logger
-	// Now is the clock that certificates are judged by. Default time.Now.
+	// Now is the clock for certificate validity. Default time.Now.
 	Now func() time.Time
 }
 
@@ -93,23 +90,23 @@ func (d Deps) withDefaults() Deps {
 	return d
 }
 
-// material is what the files held at one time. It is never changed.
+// material is an immutable snapshot of the loaded files.
 type material struct {
 	cert  tls.Certificate
 	roots *x509.CertPool // nil: no CA file
 }
 
-// Source is the certificate, key and authorities of a broker, as the files last had them.
+// Source holds a broker's current certificate, key and CAs.
 type Source struct {
 	files Files
 	deps  Deps
 	now   atomic.Pointer[material]
 
-	mu      sync.Mutex // of Reload and Require
+	mu      sync.Mutex // serializes Reload and RequireHost
 	stamps  stamps
-	host    string    // that the certificate must be for; empty: any
-	names   []string  // of which a broker's certificate must have one; nil: any. Set before it serves
-	expires time.Time // that the end of the certificate was told of last
+	host    string   // required name of this certificate, if set
+	names   []string // allowed broker names, or nil for any; set before serving
+	expires time.Time
 }
 
 // Open reads the files. Errors: *FileError.
@@ -139,23 +136,23 @@ func (s *Source) load() (*material, error) {
 		return nil, &FileError{What: "certificate", Path: s.files.Cert, Fault: "it holds no PEM certificate", Advice: "name a file with -----BEGIN CERTIFICATE-----"}
 	}
 	pair, err := tls.X509KeyPair(certPEM, keyPEM)
-	if err != nil { // the library's text names the kind of fault and nothing of the key
+	if err != nil { // the library's error contains no key material
 		return nil, &FileError{
-			What: "private key", Path: s.files.Key, Fault: "it does not go with certificate " + s.files.Cert,
-			Advice: "give the key that the certificate was made for, unencrypted PEM", Cause: err,
+			What: "private key", Path: s.files.Key, Fault: "it does not match certificate " + s.files.Cert,
+			Advice: "use the certificate's key, as unencrypted PEM", Cause: err,
 		}
 	}
 	if pair.Leaf == nil {
 		if pair.Leaf, err = x509.ParseCertificate(pair.Certificate[0]); err != nil {
-			return nil, &FileError{What: "certificate", Path: s.files.Cert, Fault: "it does not parse", Advice: "make it anew", Cause: err}
+			return nil, &FileError{What: "certificate", Path: s.files.Cert, Fault: "it does not parse", Advice: "reissue it", Cause: err}
 		}
 	}
 	m := &material{cert: pair}
 	if now := s.deps.Now(); now.After(pair.Leaf.NotAfter) {
-		return nil, &FileError{What: "certificate", Path: s.files.Cert, Fault: "it ended on " + pair.Leaf.NotAfter.UTC().Format(time.RFC3339), Advice: "renew it"}
+		return nil, &FileError{What: "certificate", Path: s.files.Cert, Fault: "it expired on " + pair.Leaf.NotAfter.UTC().Format(time.RFC3339), Advice: "renew it"}
 	} else if now.Before(pair.Leaf.NotBefore) {
 		return nil, &FileError{
-			What: "certificate", Path: s.files.Cert, Fault: "it begins only on " + pair.Leaf.NotBefore.UTC().Format(time.RFC3339),
+			What: "certificate", Path: s.files.Cert, Fault: "it is not valid before " + pair.Leaf.NotBefore.UTC().Format(time.RFC3339),
 			Advice: "check this machine's clock, or the certificate",
 		}
 	}
@@ -165,8 +162,7 @@ func (s *Source) load() (*material, error) {
 	return m, s.loadAuthorities(m)
 }
 
-// Require sees to it that the certificate is for a host, a name or an IP address, from now on: one that is not is a fault, here, and of files that
-// change later. Errors: *FileError.
+// Require requires the current and all reloaded certificates to be valid for host, a name or IP address. Errors: *FileError.
 func (s *Source) Require(host string) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -174,7 +170,7 @@ func (s *Source) Require(host string) error {
 	return s.named(s.now.Load())
 }
 
-// named reports a certificate that others would refuse, as it is for other names than they call.
+// named checks that the certificate is valid for the advertised host.
 func (s *Source) named(m *material) error {
 	if s.host == "" {
 		return nil
@@ -183,24 +179,24 @@ func (s *Source) named(m *material) error {
 	if err == nil {
 		return nil
 	}
-	return &FileError{What: "certificate", Path: s.files.Cert, Fault: fmt.Sprintf("it is not for %s, under which others reach this broker (%v)", s.host, err),
-		Advice: "make it with that among its subjectAltName, or correct advertise", Cause: err}
+	return &FileError{What: "certificate", Path: s.files.Cert, Fault: fmt.Sprintf("it is not valid for %s, this broker's advertised host (%v)", s.host, err),
+		Advice: "add the host to its subjectAltName, or correct advertise", Cause: err}
 }
 
 // Authorities reads the certificates of a PEM file. Errors: *FileError.
 func Authorities(path string) (*x509.CertPool, error) {
-	b, err := read("authorities", path)
+	b, err := read("CA", path)
 	if err != nil {
 		return nil, err
 	}
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(b) {
-		return nil, &FileError{What: "authorities", Path: path, Fault: "it holds no PEM certificate", Advice: "name the certificate of who signs the brokers' certificates"}
+		return nil, &FileError{What: "CA", Path: path, Fault: "it holds no PEM certificate", Advice: "use the certificate of the CA that signs the brokers' certificates"}
 	}
 	return roots, nil
 }
 
-// loadAuthorities reads the CA file and sees whether other brokers, who have the same one, will accept this certificate.
+// loadAuthorities loads the CA file and checks that peers with the same CAs will accept this certificate.
 func (s *Source) loadAuthorities(m *material) error {
 	roots, err := Authorities(s.files.CA)
 	if err != nil {
@@ -222,7 +218,7 @@ func (s *Source) loadAuthorities(m *material) error {
 		})
 		if err != nil {
 			return &FileError{
-				What: "certificate", Path: s.files.Cert, Fault: fmt.Sprintf("as a %s it is not accepted by authorities %s (%v)", use.name, s.files.CA, err),
+				What: "certificate", Path: s.files.Cert, Fault: fmt.Sprintf("as a %s certificate it is not accepted by the CAs in %s (%v)", use.name, s.files.CA, err),
 				Advice: "have it signed by one of them, for use as server and as client", Cause: err,
 			}
 		}
@@ -230,41 +226,40 @@ func (s *Source) loadAuthorities(m *material) error {
 	return nil
 }
 
-// Reload looks at the files once, and takes them over if they changed and can be used. It reports whether it did; the error of files that
-// can't be used is returned, and logged, once per change of them.
+// Reload adopts the files if they changed and are valid, and reports whether it did. An error is returned and logged once per change.
 func (s *Source) Reload() (bool, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.warnOfEnd()
-	stamps := look(s.files.Cert, s.files.Key, s.files.CA) // before the reading: a change in between is found the next time
+	stamps := look(s.files.Cert, s.files.Key, s.files.CA) // stat first, so that a concurrent change is seen next time
 	if stamps.same(s.stamps) {
 		return false, nil
 	}
 	s.stamps = stamps
 	m, err := s.load()
 	if err != nil {
-		s.deps.Logger.Warn("changed TLS files can't be used; the ones before stay in use", "error", err)
+		s.deps.Logger.Warn("failed to reload TLS files; keeping the previous ones", "error", err)
 		return false, err
 	}
 	s.now.Store(m)
 	warnOpen(s.deps, "private key", s.files.Key)
-	s.deps.Logger.Info("TLS files taken over", "certificate", s.files.Cert, "until", m.cert.Leaf.NotAfter.UTC().Format(time.RFC3339))
+	s.deps.Logger.Info("TLS files reloaded", "certificate", s.files.Cert, "until", m.cert.Leaf.NotAfter.UTC().Format(time.RFC3339))
 	return true, nil
 }
 
-// Ends is when the certificate in use ends, which is not always the one that the files hold.
+// Ends returns the expiry of the certificate in use, which may differ from the one on disk.
 func (s *Source) Ends() time.Time { return s.now.Load().cert.Leaf.NotAfter }
 
-// warnOfEnd tells once a day of a certificate that is about to end.
+// warnOfEnd logs a daily warning when the certificate is about to expire.
 func (s *Source) warnOfEnd() {
 	now, end := s.deps.Now(), s.Ends()
 	if end.Sub(now) < expiryWarning && now.Sub(s.expires) >= 24*time.Hour {
 		s.expires = now
-		s.deps.Logger.Warn("the TLS certificate in use ends soon, or has ended: renew it", "certificate", s.files.Cert, "until", end.UTC().Format(time.RFC3339))
+		s.deps.Logger.Warn("the TLS certificate in use expires soon or has expired: renew it", "certificate", s.files.Cert, "until", end.UTC().Format(time.RFC3339))
 	}
 }
 
-// Run looks at the files every few seconds until ctx ends. It returns nil.
+// Run calls Reload every few seconds until ctx is done. It returns nil.
 func (s *Source) Run(ctx context.Context) error {
 	return every(ctx, func() { _, _ = s.Reload() }) // Reload has logged it
 }
@@ -282,16 +277,14 @@ func every(ctx context.Context, do func()) error {
 	}
 }
 
-// Server is the configuration of a listener for anyone: the certificate of the moment, no question for the caller's. It offers HTTP/2 and
-// HTTP/1.1, so an http.Server with Protocols of its own must have both.
+// Server returns a server configuration that uses the current certificate and no client authentication. It offers HTTP/2 and HTTP/1.1, so the http.Server must enable both.
 func (s *Source) Server() *tls.Config {
 	return &tls.Config{MinVersion: tls.VersionTLS12, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
 		return &tls.Config{MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{s.now.Load().cert}, NextProtos: []string{"h2", "http/1.1"}}, nil
 	}}
 }
 
-// MutualServer is the configuration of a listener for brokers only: the caller must show a certificate that the authorities of the moment
-// have signed for clients. HTTP/1.1 only. It panics without a CA file: Mutual tells.
+// MutualServer returns an mTLS server configuration for calls between brokers, using the current certificate and CAs. It offers only HTTP/1.1. It panics without a CA file; see Mutual.
 func (s *Source) MutualServer() *tls.Config {
 	s.mustBeMutual()
 	return &tls.Config{MinVersion: tls.VersionTLS13, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
@@ -305,18 +298,17 @@ func (s *Source) MutualServer() *tls.Config {
 	}}
 }
 
-// Expect has only those count as brokers whose certificate has one of these names or addresses, like *.brokers.example.net, from now on; none: any name. It
-// comes before the first connection. Errors: *FileError, if the own certificate has none.
+// Expect accepts only peers whose certificate has one of these names or addresses, such as *.brokers.example.net. An empty list allows any. Call it before the first connection. It returns a *FileError if this broker's certificate has none.
 func (s *Source) Expect(names []string) error {
 	s.names = names
 	if leaf := s.now.Load().cert.Leaf; len(names) > 0 && !hasName(leaf, names) {
 		return &FileError{What: "certificate", Path: s.files.Cert, Fault: "it has none of the broker_names " + strings.Join(names, ", "),
-			Advice: "correct the list, or make it with one of them among its subjectAltName"}
+			Advice: "correct the list, or add one of them to its subjectAltName"}
 	}
 	return nil
 }
 
-// broker refuses a caller whose certificate the authorities have signed, but not for a broker: for a client, or for another name.
+// broker rejects a CA-signed certificate that is for client use only or has none of the broker names.
 func (s *Source) broker(shown []*x509.Certificate) error {
 	if len(shown) == 0 {
 		return nil
@@ -324,7 +316,7 @@ func (s *Source) broker(shown []*x509.Certificate) error {
 	leaf := shown[0]
 	anyUse := len(leaf.ExtKeyUsage)+len(leaf.UnknownExtKeyUsage) == 0
 	if !anyUse && !slices.Contains(leaf.ExtKeyUsage, x509.ExtKeyUsageAny) && !slices.Contains(leaf.ExtKeyUsage, x509.ExtKeyUsageServerAuth) {
-		return fmt.Errorf("the certificate of %.100q is for clients only, and brokers serve each other", leaf.Subject.CommonName)
+		return fmt.Errorf("the certificate of %.100q is for clients only; brokers also need serverAuth", leaf.Subject.CommonName)
 	}
 	if len(s.names) > 0 && !hasName(leaf, s.names) {
 		return fmt.Errorf("the certificate of %.100q has none of the broker_names", leaf.Subject.CommonName)
@@ -363,9 +355,7 @@ func (s *Source) mustBeMutual() {
 	}
 }
 
-// Client is the configuration to call a server of this name with, as the files are now: it shows the certificate, and verifies the server's
-// against the authorities and the name, a host name or IP address. A copy that is kept does not learn of new authorities: Dial does.
-// It panics without a CA file.
+// Client returns an mTLS client configuration that verifies serverName, a host name or IP address. It does not see later CA changes, but Dial does. It panics without a CA file.
 func (s *Source) Client(serverName string) *tls.Config {
 	s.mustBeMutual()
 	return &tls.Config{
@@ -374,8 +364,7 @@ func (s *Source) Client(serverName string) *tls.Config {
 	}
 }
 
-// Dial connects to host:port and shakes hands, with the files of the moment. A peer that speaks no TLS, or that the authorities have not
-// signed, is an error that says so in one line. Its signature is that of http.Transport.DialTLSContext.
+// Dial opens an mTLS connection to addr with the current files. It can be used as http.Transport.DialTLSContext.
 func (s *Source) Dial(ctx context.Context, network, addr string) (net.Conn, error) {
 	host, _, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -396,18 +385,18 @@ func (s *Source) Dial(ctx context.Context, network, addr string) (net.Conn, erro
 	return c, nil
 }
 
-// explain says in our words what a handshake failed of.
+// explain adds the likely cause to a handshake error.
 func explain(addr string, err error) error {
 	var plain tls.RecordHeaderError
 	var unknown x509.UnknownAuthorityError
 	var name x509.HostnameError
 	switch {
 	case errors.As(err, &plain):
-		return fmt.Errorf("%s answers without TLS: give it the TLS files, or call it without: %w: %w", addr, storage.ErrUnavailable, err)
+		return fmt.Errorf("%s responded without TLS: configure TLS on both sides or on neither: %w: %w", addr, storage.ErrUnavailable, err)
 	case errors.As(err, &unknown):
-		return fmt.Errorf("%s shows a certificate that our authorities have not signed: %w: %w", addr, storage.ErrUnavailable, err)
+		return fmt.Errorf("%s presented a certificate signed by an unknown CA: %w: %w", addr, storage.ErrUnavailable, err)
 	case errors.As(err, &name):
-		return fmt.Errorf("%s shows a certificate for another name: %w: %w", addr, storage.ErrUnavailable, err)
+		return fmt.Errorf("%s presented a certificate for another name: %w: %w", addr, storage.ErrUnavailable, err)
 	}
 	return fmt.Errorf("TLS handshake with %s: %w: %w", addr, storage.ErrUnavailable, err)
 }
@@ -424,14 +413,14 @@ func read(what, path string) (b []byte, err error) {
 		return nil, &FileError{What: what, Path: path, Fault: fault, Advice: advice, Cause: cause}
 	}
 	if path == "" {
-		return fail("none is named", "name one", nil)
+		return fail("no path is set", "set one", nil)
 	}
 	f, err := os.Open(path)
 	switch {
 	case errors.Is(err, os.ErrNotExist):
-		return fail("there is none", "make it, or correct the path", err)
+		return fail("it does not exist", "create it, or correct the path", err)
 	case errors.Is(err, os.ErrPermission):
-		return fail("it may not be read", "let the broker's user read it", err)
+		return fail("permission denied", "let the broker's user read it", err)
 	case err != nil:
 		return fail("it can't be opened", "see the cause: "+err.Error(), err)
 	}
@@ -455,7 +444,7 @@ func hasBlock(b []byte, kind string) bool {
 	return false
 }
 
-// stamps are how files looked at one time; nil for one that is not there.
+// stamps holds file metadata for change detection. Missing files are nil.
 type stamps []os.FileInfo
 
 func look(paths ...string) stamps {

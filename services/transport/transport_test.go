@@ -227,15 +227,15 @@ func TestBrokersKnowEachOther(t *testing.T) {
 		t.Fatalf("another name: %v", err)
 	}
 	_, err := stranger.Dial(t.Context(), "tcp", addr)
-	if !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), addr+" shows a certificate that our authorities have not signed") {
+	if !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), addr+" presented a certificate signed by an unknown CA") {
 		t.Fatalf("a server of other authorities: %v", err)
 	}
-	if _, err := b.Dial(t.Context(), "tcp", serve(t, nil)); err == nil || !strings.Contains(err.Error(), "answers without TLS") {
+	if _, err := b.Dial(t.Context(), "tcp", serve(t, nil)); err == nil || !strings.Contains(err.Error(), "responded without TLS") {
 		t.Fatalf("a server without TLS: %v", err)
 	}
 }
 
-// TestOnlyBrokersAreServed goes to a mutual listener with no certificate, and with one of other authorities.
+// Clients without a certificate, or with one from another CA, are rejected.
 func TestOnlyBrokersAreServed(t *testing.T) {
 	ours, theirs := newAuthority(t), newAuthority(t)
 	a := mustOpen(t, issue(t, ours, want{name: "a"}), Deps{})
@@ -285,7 +285,7 @@ func TestOnlyBrokersAreServed(t *testing.T) {
 	}
 }
 
-// TestBrokerNames: with a list, of all whom the authorities have signed for only those count as brokers who have a name on it.
+// With broker_names, a CA-signed certificate also needs a listed name.
 func TestBrokerNames(t *testing.T) {
 	a := newAuthority(t)
 	s := mustOpen(t, issue(t, a, want{name: "one"}), Deps{}) // localhost, 127.0.0.1
@@ -307,7 +307,6 @@ func TestBrokerNames(t *testing.T) {
 	}
 }
 
-// TestOpenKeyFilesAreTold: of a file with a key that every user can read.
 func TestOpenKeyFilesAreTold(t *testing.T) {
 	files := issue(t, newAuthority(t), want{name: "a"})
 	gossip := filepath.Join(t.TempDir(), "gossip.keys")
@@ -376,7 +375,7 @@ func TestFilesAreTakenOver(t *testing.T) {
 	// A certificate that came before its key, and a broken one: the old stay, and it is said once.
 	cert, key := ours.sign(want{name: "a again"})
 	put(t, files.Cert, cert)
-	reload(a, false, "does not go with certificate")
+	reload(a, false, "does not match certificate")
 	reload(a, false, "")
 	if who, err := call(t, tr, addr); err != nil || who != "b" {
 		t.Fatalf("with half of the files: %q, %v", who, err)
@@ -388,10 +387,10 @@ func TestFilesAreTakenOver(t *testing.T) {
 	if err := os.Remove(files.Cert); err != nil {
 		t.Fatal(err)
 	}
-	reload(a, false, "there is none")
+	reload(a, false, "does not exist")
 	put(t, files.Cert, cert)
 	reload(a, true, "")
-	if n := log.count("the ones before stay in use"); n != 3 {
+	if n := log.count("keeping the previous ones"); n != 3 {
 		t.Fatalf("told %d times of 3 faults: %s", n, log.text())
 	}
 	conn, err := b.Dial(t.Context(), "tcp", addr)
@@ -443,17 +442,17 @@ func TestFilesThatCannotBeUsed(t *testing.T) {
 	now := time.Date(2026, 11, 1, 0, 0, 0, 0, time.UTC)
 	deps := Deps{Now: func() time.Time { return now }}
 	for fault, spoil := range map[string]func(*Files){
-		"certificate file (none): none is named: name one":             func(f *Files) { f.Cert = "" },
-		"private key file /nowhere: there is none: make it":            func(f *Files) { f.Key = "/nowhere" },
-		"it holds no PEM certificate: name a file with":                func(f *Files) { f.Cert = f.Key },
-		"it does not go with certificate":                              func(f *Files) { _, k := ours.sign(want{}); put(t, f.Key, k) },
-		"it is larger than 1048576 bytes":                              func(f *Files) { put(t, f.CA, make([]byte, maxFileBytes+1)) },
-		"authorities file":                                             func(f *Files) { put(t, f.CA, []byte("x")) },
-		"it can't be read":                                             func(f *Files) { f.CA = filepath.Dir(f.CA) },
-		"as a server it is not accepted by authorities":                func(f *Files) { put(t, f.CA, theirs.pem()) },
-		"it ended on 2026-10-01T00:00:00Z: renew it":                   func(f *Files) { *f = issue(t, ours, want{to: now.AddDate(0, -1, 0)}) },
-		"it begins only on 2026-12-01T00:00:00Z: check this machine's": func(f *Files) { *f = issue(t, ours, want{from: now.AddDate(0, 1, 0)}) },
-		"for use as server and as client":                              func(f *Files) { *f = issue(t, ours, want{clientOnly: true}) },
+		"certificate file (none): no path is set: set one":                  func(f *Files) { f.Cert = "" },
+		"private key file /nowhere: it does not exist: create it":           func(f *Files) { f.Key = "/nowhere" },
+		"it holds no PEM certificate: name a file with":                     func(f *Files) { f.Cert = f.Key },
+		"it does not match certificate":                                     func(f *Files) { _, k := ours.sign(want{}); put(t, f.Key, k) },
+		"it is larger than 1048576 bytes":                                   func(f *Files) { put(t, f.CA, make([]byte, maxFileBytes+1)) },
+		"CA file":                                                           func(f *Files) { put(t, f.CA, []byte("x")) },
+		"it can't be read":                                                  func(f *Files) { f.CA = filepath.Dir(f.CA) },
+		"as a server certificate it is not accepted by the CAs":             func(f *Files) { put(t, f.CA, theirs.pem()) },
+		"it expired on 2026-10-01T00:00:00Z: renew it":                      func(f *Files) { *f = issue(t, ours, want{to: now.AddDate(0, -1, 0)}) },
+		"it is not valid before 2026-12-01T00:00:00Z: check this machine's": func(f *Files) { *f = issue(t, ours, want{from: now.AddDate(0, 1, 0)}) },
+		"for use as server and as client":                                   func(f *Files) { *f = issue(t, ours, want{clientOnly: true}) },
 	} {
 		f := issue(t, ours, want{name: "a"})
 		spoil(&f)
@@ -478,7 +477,7 @@ func TestTheEndOfACertificateIsTold(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if n := log.count("ends soon"); n != told {
+		if n := log.count("expires soon"); n != told {
 			t.Fatalf("on %v it was told %d times, want %d", now, n, told)
 		}
 		if !s.Ends().Equal(time.Date(2026, 11, 11, 0, 0, 0, 0, time.UTC)) {
@@ -547,7 +546,7 @@ func (l *lines) count(part string) int { return strings.Count(l.text(), part) }
 
 func (l *lines) logger() *slog.Logger { return slog.New(slog.NewTextHandler(l, nil)) }
 
-// A certificate that others would refuse, as it is not for the name that they call, is a fault before anybody calls, and does not replace one that is.
+// Such a certificate fails at startup and never replaces a valid one.
 func TestCertificateMustBeForTheAdvertisedName(t *testing.T) {
 	a := newAuthority(t)
 	files := issue(t, a, want{name: "broker1", hosts: []string{"broker1"}})
@@ -556,7 +555,7 @@ func TestCertificateMustBeForTheAdvertisedName(t *testing.T) {
 	}
 	for _, host := range []string{"broker2", "10.0.0.1"} {
 		var fault *FileError
-		if err := Check(files, host, nil, ""); !errors.As(err, &fault) || !strings.Contains(err.Error(), "not for "+host) {
+		if err := Check(files, host, nil, ""); !errors.As(err, &fault) || !strings.Contains(err.Error(), "not valid for "+host) {
 			t.Errorf("%s: %v", host, err)
 		}
 	}

@@ -468,7 +468,7 @@ resource "malachi_group" "billing" {
 		t.Errorf("of a page that is no broker:\n%s", out)
 	}
 	w.configure("provider \"malachi\" {\n  server = \"ftp://x\"\n  tls_ca = \"/nowhere.pem\"\n}\ndata \"malachi_cluster\" \"c\" {}\n")
-	w.wants(w.plan(failed), "authorities file /nowhere.pem")
+	w.wants(w.plan(failed), "CA file /nowhere.pem")
 	w.configure("provider \"malachi\" {\n  server = \"ftp://x\"\n}\ndata \"malachi_cluster\" \"c\" {}\n")
 	w.wants(w.plan(failed), `Error: server "ftp://x": want http://host:port`)
 }

@@ -7,20 +7,19 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 )
 
-// maxBeats is how many members a broker remembers at least, and half of what it remembers at most.
+// maxBeats is the capacity of each of the cache's two generations.
 const maxBeats = 1 << 15
 
-// beats remembers when this broker has recorded a sign of life of a member, so that a member that polls a hundred times a second is not recorded as often. It decides
-// nothing: of a member that it does not know, the next call is recorded.
+// beats remembers each member's last recorded heartbeat, so that frequent polls do not each write to the metadata. It is only an optimization: a miss records a heartbeat.
 type beats struct {
 	mu         sync.Mutex
 	young, old map[group.MemberID]moments
 }
 
-// moments are when the call arrived that was recorded, by both clocks: the steady one stands still while a machine sleeps.
+// moments is a heartbeat's arrival time on both clocks, because the monotonic clock stops during suspend.
 type moments struct{ steady, wall time.Time }
 
-// last is for how long a member may go on after a call that arrived now, and whether a sign of life is due.
+// last returns the session time left at arrived, and whether a heartbeat is due.
 func (b *beats) last(m *member, arrived time.Time) (alive time.Duration, due bool) {
 	session := time.Duration(m.info.SessionMS) * time.Millisecond
 	b.mu.Lock()
@@ -33,7 +32,7 @@ func (b *beats) last(m *member, arrived time.Time) (alive time.Duration, due boo
 	return alive, !known || alive < session*5/6
 }
 
-// note remembers that a call was recorded, and when it arrived: so long after it the member may go on.
+// note caches a recorded heartbeat's arrival time and returns the full session timeout.
 func (b *beats) note(m *member, arrived time.Time) (alive time.Duration) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

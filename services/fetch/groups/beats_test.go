@@ -7,7 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 )
 
-// TestSleepCountsForMembers: the broker's machine slept for 20 s of a session of 30. Its steady clock does not show that, and the member's next call is recorded.
+// The machine is suspended for 20 s of a 30 s session, which the monotonic clock misses.
 func TestSleepCountsForMembers(t *testing.T) {
 	var b beats
 	m := &member{id: group.MemberID{7}}

@@ -8,7 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 )
 
-// Join makes a member.
+// Join adds a member to a consumer group.
 func (s *Service) Join(ctx context.Context, req *v1.JoinRequest) (*v1.JoinResponse, error) {
 	m, err := s.join(ctx, req)
 	if err != nil {
@@ -22,7 +22,7 @@ func (s *Service) Join(ctx context.Context, req *v1.JoinRequest) (*v1.JoinRespon
 	return &v1.JoinResponse{Member: m.id.String(), Cursor: cursor, Assignment: assignment(m), AliveMs: int32(m.alive.Milliseconds())}, nil
 }
 
-// Heartbeat is a sign of life.
+// Heartbeat keeps a member's session alive.
 func (s *Service) Heartbeat(ctx context.Context, req *v1.HeartbeatRequest) (*v1.HeartbeatResponse, error) {
 	m, err := s.find(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
 	if err == nil {
@@ -34,7 +34,7 @@ func (s *Service) Heartbeat(ctx context.Context, req *v1.HeartbeatRequest) (*v1.
 	return &v1.HeartbeatResponse{Assignment: assignment(m), AliveMs: int32(m.alive.Milliseconds())}, nil
 }
 
-// Commit records what was worked off. Nothing is given up by it: the member may have more in hand.
+// Commit records a member's processed position. It releases no range, because the member may hold more fetched records.
 func (s *Service) Commit(ctx context.Context, req *v1.CommitRequest) (*v1.CommitResponse, error) {
 	m, err := s.find(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
 	if err != nil {
@@ -55,7 +55,7 @@ func (m *member) listCommits(done group.Place) func() []group.Worked {
 	return func() []group.Worked { return group.ListCommits(m.group, done, m.lineage()) }
 }
 
-// Leave ends a member.
+// Leave commits a member's position and removes it from the group.
 func (s *Service) Leave(ctx context.Context, req *v1.LeaveRequest) (*v1.LeaveResponse, error) {
 	m, err := s.find(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
 	if err != nil {
@@ -71,7 +71,7 @@ func (s *Service) Leave(ctx context.Context, req *v1.LeaveRequest) (*v1.LeaveRes
 	return &v1.LeaveResponse{}, nil
 }
 
-// GetAssignment tells what a member has.
+// GetAssignment returns a member's assigned ranges.
 func (s *Service) GetAssignment(ctx context.Context, req *v1.GetAssignmentRequest) (*v1.GetAssignmentResponse, error) {
 	m, err := s.find(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
 	if err != nil {
@@ -80,7 +80,7 @@ func (s *Service) GetAssignment(ctx context.Context, req *v1.GetAssignmentReques
 	return &v1.GetAssignmentResponse{Assignment: assignment(m)}, nil
 }
 
-// Reconcile gives out at once what splits and merges have changed.
+// Reconcile immediately rebalances a group after splits and merges.
 func (s *Service) Reconcile(ctx context.Context, req *v1.ReconcileRequest) (*v1.ReconcileResponse, error) {
 	t, g, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup())
 	if err == nil && g == nil {

@@ -1,7 +1,6 @@
-// Package groups is the public GroupService of a broker: readers that share a topic.
+// Package groups implements the public GroupService for consumer groups.
 //
-// Any broker serves any member, as it goes by nothing but the group's record in the metadata. Each call of a member begins with a linearizable read of that record, so no
-// broker that is behind gives out what another member has since. What a member may do is decided by storage/group.
+// All group state is in the metadata, so any broker can serve any member. Each call starts with a linearizable read, so a lagging broker never serves a range that was reassigned. Package storage/group holds the rules.
 package groups
 
 import (
@@ -25,10 +24,10 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 )
 
-// defaultSession is that of members that do not choose one.
+// defaultSession is the default session timeout.
 const defaultSession = 30 * time.Second
 
-// Records has the recorded groups.
+// Records is the metadata store for consumer groups.
 type Records interface {
 	ReadGroup(ctx context.Context, topic, name string) (*metadata.Topic, *group.Group, error)
 	ChangeGroup(ctx context.Context, change metadata.GroupChange) (*group.Group, error)
@@ -66,14 +65,14 @@ func New(deps Deps) *Service {
 	return &Service{deps: deps, lags: lags{wake: make(chan struct{}, 1)}, progress: progress{seed: maphash.MakeSeed()}}
 }
 
-// member is one of a group, as a call has found it.
+// member is a consumer group member's state during one call.
 type member struct {
 	topic *metadata.Topic
 	group *group.Group
 	name  string // of the group
 	id    group.MemberID
 	info  group.Member
-	alive time.Duration // for how long after its call it may go on
+	alive time.Duration // session time left when the call arrived
 }
 
 func (m *member) lineage() metadata.Lineage { return metadata.Lineage{Topic: m.topic} }
@@ -87,7 +86,7 @@ func (m *member) change(c group.Change) metadata.GroupChange {
 	return metadata.GroupChange{TopicName: m.topic.Name, Topic: m.topic.UID, Group: m.name, Change: c}
 }
 
-// at takes over the group's record as it is after a change.
+// at updates m from g, or returns MEMBER_GONE if it is no longer a member.
 func (m *member) at(g *group.Group) error {
 	i := -1
 	if g != nil {
@@ -101,20 +100,20 @@ func (m *member) at(g *group.Group) error {
 }
 
 func (m *member) gone() error {
-	return &rpc.Error{Reason: v1.Reason_MEMBER_GONE, Text: fmt.Sprintf("member %s of group %s has left, was silent for its session, or another reader has its name: join again, which goes on where the group is", m.id, m.name), Cause: group.ErrNoMember}
+	return &rpc.Error{Reason: v1.Reason_MEMBER_GONE, Text: fmt.Sprintf("member %s of group %s has left, its session timed out, or another consumer took its name: join again to resume from the committed position", m.id, m.name), Cause: group.ErrNoMember}
 }
 
-// find reads the record of a member.
+// find parses a member ID and loads its state.
 func (s *Service) find(ctx context.Context, topic, name, id string) (*member, error) {
 	b, err := hex.DecodeString(id)
 	if err != nil || len(b) != len(group.MemberID{}) {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "member %.40q: want the one that Poll or Join has given", id)
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "member %.40q: want the ID returned by Poll or Join", id)
 	}
 	m := &member{name: name, id: group.MemberID(b)}
 	return m, s.look(ctx, topic, m)
 }
 
-// look reads the record of a member anew.
+// look reloads m with a linearizable read.
 func (s *Service) look(ctx context.Context, topic string, m *member) error {
 	t, g, err := s.deps.Records.ReadGroup(ctx, topic, m.name)
 	if err != nil {
@@ -131,7 +130,7 @@ func noGroup(topic, name string) error {
 	return &rpc.Error{Reason: v1.Reason_GROUP_NOT_FOUND, Text: fmt.Sprintf("group %.250q of topic %s", name, topic), Cause: group.ErrNoGroup}
 }
 
-// join makes a member.
+// join adds a member, creating the group if needed.
 func (s *Service) join(ctx context.Context, req *v1.JoinRequest) (*member, error) {
 	session := req.GetSessionMs()
 	if session == 0 {
@@ -153,7 +152,7 @@ func (s *Service) join(ctx context.Context, req *v1.JoinRequest) (*member, error
 	}
 	m := &member{topic: t, name: req.GetGroup(), id: group.MemberID(id)}
 	c := group.Change{Kind: group.Join, Name: req.GetName(), SessionMS: uint32(session)}
-	if g == nil { // the group begins with it
+	if g == nil { // the first member sets the start position
 		now, f, err := s.deps.Fetch.Place(ctx, req.GetTopic(), "", req.GetStart())
 		if err != nil {
 			return nil, err
@@ -178,8 +177,7 @@ func (s *Service) join(ctx context.Context, req *v1.JoinRequest) (*member, error
 // MaxMemberName bounds the name of a member, in bytes.
 const MaxMemberName = 250
 
-// tell is act with what a member has worked off by the group's record. If a range has changed hands since that was read, it is read anew: a command may be applied twice before it is
-// answered, and the second time the range is somebody else's.
+// tell runs commitAndHeartbeat, reloading the group and retrying on ErrNotOwner. A command can be applied twice, and the second time its range may already be reassigned.
 func (s *Service) tell(ctx context.Context, m *member, kind group.Kind, worked func() []group.Worked) error {
 	for tries := 1; ; tries++ {
 		err := s.act(ctx, m, kind, worked())
@@ -192,7 +190,7 @@ func (s *Service) tell(ctx context.Context, m *member, kind group.Kind, worked f
 	}
 }
 
-// act tells the record what a member has worked off, if there is anything to tell, and that it lives, if that was not told a moment ago.
+// act writes a member's commits and heartbeat to the metadata. It skips the write if there is nothing to commit and no heartbeat is due.
 func (s *Service) act(ctx context.Context, m *member, kind group.Kind, worked []group.Worked) error {
 	arrived := s.deps.Now()
 	var due bool
@@ -214,14 +212,14 @@ func (s *Service) act(ctx context.Context, m *member, kind group.Kind, worked []
 	return m.at(g)
 }
 
-// place reads a member's cursor. None is the group's own place.
+// place decodes and validates a member's cursor. An empty cursor means the committed position.
 func (s *Service) place(m *member, cursor string) (group.Place, error) {
 	if cursor == "" {
 		return group.Place{Member: m.id}, nil
 	}
 	f, id, generation, err := frontier.ParseMember(cursor, m.topic.UID)
 	if err == nil && group.MemberID(id) != m.id {
-		err = fmt.Errorf("it is another member's: %w", frontier.ErrMalformed)
+		err = fmt.Errorf("cursor belongs to another member: %w", frontier.ErrMalformed)
 	}
 	if err == nil {
 		err = f.Fit(m.lineage())
@@ -244,7 +242,7 @@ func (s *Service) parseCommit(ctx context.Context, m *member, cursor string, req
 		return p, err
 	}
 	if cursor == "" {
-		return p, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "`delivered` without the cursor of the page before")
+		return p, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "`delivered` requires the cursor of the previous page")
 	}
 	fetched, err := s.place(m, cmp.Or(req.GetFetched(), req.GetCursor()))
 	if err != nil {

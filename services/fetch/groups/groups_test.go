@@ -136,7 +136,6 @@ func (r *reader) poll() *v1.PollResponse {
 	return out
 }
 
-// TestGivenUpTwice: the command by which a member gives a range up is applied twice, as its answer was late. The member reads on.
 func TestGivenUpTwice(t *testing.T) {
 	c, s := newCluster(t, 2)
 	a, b := &reader{c: c, s: s}, &reader{c: c, s: s}
@@ -152,8 +151,7 @@ func TestGivenUpTwice(t *testing.T) {
 	}
 }
 
-// TestAskedForMeanwhile: another member joins while one tells that it lives.
-// That call returns without waiting, and the next one releases the range.
+// The call returns without waiting, and the next one releases the range.
 func TestAskedForMeanwhile(t *testing.T) {
 	c, s := newCluster(t, 2)
 	a, b := &reader{c: c, s: s}, &reader{c: c, s: s}
@@ -167,7 +165,6 @@ func TestAskedForMeanwhile(t *testing.T) {
 	}
 }
 
-// TestDeletedTwice: the command that deletes a group is applied twice, and the group was there.
 func TestDeletedTwice(t *testing.T) {
 	c, s := newCluster(t, 1)
 	(&reader{c: c, s: s}).poll()
@@ -181,7 +178,7 @@ func TestDeletedTwice(t *testing.T) {
 	}
 }
 
-// TestSplitIsGivenOut: a range is split of which a group has read all. The group is arranged anew, once, and looked at again only when it or its topic has changed.
+// The group is checked again only after it or its topic changes.
 func TestSplitIsGivenOut(t *testing.T) {
 	c, s := newCluster(t, 1)
 	(&reader{c: c, s: s}).poll()
@@ -209,8 +206,7 @@ func TestSplitIsGivenOut(t *testing.T) {
 	}
 }
 
-// TestHeldRangeIsAskedForSoon: a member is in the midst of what another one waits for, and there is nothing else for it to read. Its call does not wait for long, as only the next one
-// can give the range up.
+// Only the member's next call can release the range.
 func TestHeldRangeIsAskedForSoon(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, s := newCluster(t, 2)

@@ -10,10 +10,10 @@ import (
 )
 
 const (
-	// countEvery is how often lags are counted, and countShare the part of the time that this may take where there are many groups.
+	// Lag is measured every lagInterval, or after lagIdleFactor times the last round's duration if that is longer.
 	countEvery = 10 * time.Second
 	countShare = 10
-	// countFor is for how long they are counted after somebody has looked at them.
+	// countFor is how long measuring continues after the last call to Lags.
 	countFor = 5 * time.Minute
 )
 
@@ -21,21 +21,20 @@ const (
 type Lag struct {
 	Topic, Group string
 	Records      uint64
-	// Oldest is for how long the first record is there that the group has not worked off.
+	// Oldest is the age of the oldest uncommitted record.
 	Oldest time.Duration
 	// Expired counts the records that retention deleted before the group committed them.
 	Expired uint64
 }
 
-// lags are counted apart from who asks for them: that takes calls to other brokers.
+// lags holds lags that are measured in the background, because that needs calls to other brokers.
 type lags struct {
-	asked atomic.Int64 // when somebody looked last
+	asked atomic.Int64 // in Unix nanoseconds
 	now   atomic.Pointer[[]Lag]
-	wake  chan struct{} // has a token when somebody has found nothing
+	wake  chan struct{} // signaled on a cache miss
 }
 
-// Lags are those of the groups whose vnode this broker leads, as counted some seconds ago. Where nobody has asked for a while there are none at first. A group with a range
-// that does not answer is left out.
+// Lags returns recently measured lags for the groups that this broker coordinates. The first call after an idle period returns none. Groups with an unavailable range are omitted.
 func (s *Service) Lags() []Lag {
 	s.lags.asked.Store(s.deps.Now().UnixNano())
 	if now := s.lags.now.Load(); now != nil {
@@ -48,7 +47,7 @@ func (s *Service) Lags() []Lag {
 	return nil
 }
 
-// Count counts lags until ctx ends, while somebody looks at them.
+// Count measures lags periodically while Lags is being called, until ctx is done.
 func (s *Service) Count(ctx context.Context) {
 	seen := map[metadata.GroupID]*lagReport{}
 	due := time.NewTimer(countEvery)
@@ -71,7 +70,7 @@ func (s *Service) Count(ctx context.Context) {
 	}
 }
 
-// count looks at each group once. It reads a record only for a group that has moved, or has begun to be behind: it may lie in a bucket.
+// count measures each group once. It reads the oldest record only if that may have changed, because it may be in a bucket.
 func (s *Service) count(ctx context.Context, before map[metadata.GroupID]*lagReport) map[metadata.GroupID]*lagReport {
 	var all []controlplane.NamedGroup
 	for _, v := range s.deps.Records.Vnodes() {

@@ -63,7 +63,7 @@ func (w *written) looks() int {
 	return w.reads
 }
 
-// TestLagsAreCounted: lags are there a moment after somebody has asked, and follow what is written. A group that stands still costs no reads.
+// Lags appear shortly after the first request and follow new writes. An idle group causes no reads.
 func TestLagsAreCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, s := newCluster(t, 1)

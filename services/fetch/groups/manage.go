@@ -23,14 +23,14 @@ func at(t storage.Time) *timestamppb.Timestamp {
 	return timestamppb.New(time.Unix(0, int64(t)))
 }
 
-// whole is the group's place as a frontier of the topic.
+// whole returns the group's committed position as a frontier.
 func whole(t *metadata.Topic, g *group.Group) frontier.Frontier {
 	f := group.SelectPositions(g, func(*group.Position) bool { return true })
 	f.Topic = t.UID
 	return f
 }
 
-// DescribeGroup tells members, positions and how far they are behind.
+// DescribeGroup returns a group's members, positions and lag.
 func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupRequest) (*v1.DescribeGroupResponse, error) {
 	t, g, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup())
 	if err == nil && g == nil {
@@ -94,12 +94,12 @@ func (s *Service) ListGroups(ctx context.Context, req *v1.ListGroupsRequest) (*v
 	return out, nil
 }
 
-// ResetGroup puts a group elsewhere.
+// ResetGroup sets a group's position, creating the group if needed.
 func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v1.ResetGroupResponse, error) {
 	if req.GetStart() == nil && req.GetCursor() == "" {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "no place to reset the group to: send `start` or `cursor`")
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "no position to reset the group to: send `start` or `cursor`")
 	}
-	// Place accepts a cursor on cached metadata. This read brings the cache up to date.
+	// ResolveStart accepts a cursor on cached metadata. This read refreshes the cache.
 	if metadata.ValidTopicName(req.GetTopic()) == nil {
 		if _, _, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup()); err != nil {
 			return nil, err
@@ -131,7 +131,7 @@ func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v
 	return out, nil
 }
 
-// DeleteGroup forgets a group.
+// DeleteGroup deletes a group and its position.
 func (s *Service) DeleteGroup(ctx context.Context, req *v1.DeleteGroupRequest) (*v1.DeleteGroupResponse, error) {
 	t, g, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup())
 	if err != nil {

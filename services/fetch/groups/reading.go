@@ -11,20 +11,20 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 )
 
-// maxWait is how long a Poll waits at most: a member that waits is silent.
+// maxWait limits a long poll, during which the member sends no heartbeat.
 const maxWait = 10 * time.Second
 
-// heldWait is for how many milliseconds a Poll waits at most of a member that still works on what another one is to have.
+// heldWait limits a long poll while the member still holds a range that is being reassigned.
 const heldWait = 1000
 
-// Poll joins, records what was worked off, and returns a page.
+// Poll joins the group if needed, commits the processed records, and returns a page.
 func (s *Service) Poll(ctx context.Context, req *v1.PollRequest) (*v1.PollResponse, error) {
 	page := &v1.FetchRequest{Topic: req.GetTopic(), MaxRecords: req.GetMaxRecords(), MaxBytes: req.GetMaxBytes(), WaitMs: req.GetWaitMs(), Encoding: req.GetEncoding(),
 		FailOnGap: req.GetFailOnGap(), WantAtTail: req.GetWantAtTail()}
 	if most := int32(maxWait / time.Millisecond); page.WaitMs < 0 || page.WaitMs > most {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "wait_ms %d: want 0 to %d", page.WaitMs, most)
 	}
-	if err := s.deps.Fetch.Checked(ctx, page); err != nil { // before anybody has joined
+	if err := s.deps.Fetch.Checked(ctx, page); err != nil { // validate before joining
 		return nil, err
 	}
 	if req.GetMember() == "" && req.GetEnd() != "" {
@@ -43,7 +43,7 @@ func (s *Service) Poll(ctx context.Context, req *v1.PollRequest) (*v1.PollRespon
 func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.FetchRequest) (*v1.PollResponse, error) {
 	if req.GetMember() == "" {
 		if req.GetCursor() != "" || req.GetWorked() != "" || len(req.GetDelivered()) > 0 {
-			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "a cursor without its member: send the member of the same answer, or neither, to join")
+			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "a cursor requires its member: send both from the same response, or neither to join")
 		}
 		m, err := s.join(ctx, &v1.JoinRequest{Topic: req.GetTopic(), Group: req.GetGroup(), Start: req.GetStart(), Name: req.GetName(), SessionMs: req.GetSessionMs()})
 		if err != nil {
@@ -83,7 +83,7 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 	return s.read(ctx, m, &stand, page, end)
 }
 
-// turn is an empty page whose cursor names what the member reads from here on.
+// turn returns an empty page whose cursor reflects the member's new assignment.
 func (s *Service) turn(m *member, stand *group.PollPlan) (*v1.PollResponse, error) {
 	cursor, err := token(m, stand, stand.Read)
 	if err != nil {
@@ -102,12 +102,12 @@ func answer(m *member, page *v1.FetchResponse) *v1.PollResponse {
 	return &v1.PollResponse{Member: m.id.String(), Page: page, Assignment: assignment(m), AliveMs: int32(m.alive.Milliseconds())}
 }
 
-// read returns the next page. It ends early when the member's part of the group changes.
+// read returns the next page. The long poll ends early if the assignment changes.
 func (s *Service) read(
 	ctx context.Context, m *member, stand *group.PollPlan, page *v1.FetchRequest, end *frontier.Frontier,
 ) (*v1.PollResponse, error) {
-	page.WaitMs = min(page.GetWaitMs(), int32(m.info.SessionMS/3)) // it must show itself within its session
-	if len(stand.Held) > 0 {                                       // others wait for a range, which the next call may give up
+	page.WaitMs = min(page.GetWaitMs(), int32(m.info.SessionMS/3)) // leave time for the next heartbeat
+	if len(stand.Held) > 0 {                                       // only the next call can release the range
 		page.WaitMs = min(page.GetWaitMs(), heldWait)
 	}
 	id := m.groupID()
@@ -119,7 +119,7 @@ func (s *Service) read(
 		Over:   func() bool { return !group.SameAssignment(m.group, s.deps.Records.CachedGroup(id), m.id) },
 		Cursor: func(f frontier.Frontier) (string, error) { return token(m, stand, f) },
 	}
-	if part.Over() { // since the record was read
+	if part.Over() { // since the group was read
 		return s.turn(m, stand)
 	}
 	f := stand.Read

@@ -13,11 +13,11 @@ import (
 
 const (
 	lookEvery = 200 * time.Millisecond
-	// moment is what a session is longer for who watches than for who is watched: their clocks do not run alike.
+	// moment extends the session on the coordinator's side, because clocks run at different rates.
 	moment = 300 * time.Millisecond
 )
 
-// Run evicts silent members of the groups whose vnode this broker leads, and gives out what splits and merges have changed, until ctx ends.
+// Run expires sessions and rebalances after splits and merges, for the groups that this broker coordinates, until ctx is done.
 func (s *Service) Run(ctx context.Context) {
 	var seen sights
 	began := time.Now()
@@ -37,7 +37,7 @@ func (s *Service) Run(ctx context.Context) {
 			_, err := s.deps.Records.ChangeGroup(ctx, c)
 			switch {
 			case err == nil && c.Kind == group.Evict:
-				s.deps.Logger.InfoContext(ctx, "a member of a consumer group was silent for its session", "topic", c.TopicName, "group", c.Group, "member", c.Member)
+				s.deps.Logger.InfoContext(ctx, "consumer group member removed after its session timed out", "topic", c.TopicName, "group", c.Group, "member", c.Member)
 			case err == nil, errors.Is(err, storage.ErrConflict), errors.Is(err, group.ErrNoMember), errors.Is(err, group.ErrNoGroup), ctx.Err() != nil:
 			default:
 				s.deps.Logger.WarnContext(ctx, "a consumer group could not be changed", "topic", c.TopicName, "group", c.Group, "error", err)
@@ -46,13 +46,13 @@ func (s *Service) Run(ctx context.Context) {
 	}
 }
 
-// sights are what Run has seen of the groups.
+// sights is what Run remembers between checks.
 type sights struct {
 	silence  group.SessionTracker
-	arranged map[*group.Group]*metadata.Topic // records that fit this state of their topic: neither ever changes
+	arranged map[*group.Group]*metadata.Topic // immutable group and topic versions known to need no rebalance
 }
 
-// due are the changes that the groups of this broker's vnodes need.
+// due returns the evictions and rebalances that this broker's groups need.
 func (s *Service) due(seen *sights, now storage.Time) (out []metadata.GroupChange) {
 	of, arranged := make(map[*group.Group]controlplane.NamedGroup, len(seen.arranged)), make(map[*group.Group]*metadata.Topic, len(seen.arranged))
 	add := func(g controlplane.NamedGroup, c group.Change) {

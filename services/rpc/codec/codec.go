@@ -1,13 +1,8 @@
-// Package codec is the binary protobuf codec that brokers and SDK use for Connect instead of the library's: it does not copy
-// `bytes` fields one by one out of the received message. It knows no message by name; every message with bytes fields profits,
-// all others pass through to the protobuf library, as does everything that is sent.
+// Package codec is the binary protobuf codec that brokers and the SDK use with Connect. It avoids copying each `bytes` field out of a received message, for any message type. Encoding, and messages without bytes fields, use the protobuf library.
 //
-// Connect reads a message into a pooled buffer and takes the buffer back as soon as the codec returns. So the codec either copies
-// the message once, exactly sized, and lets its bytes fields share that copy (always correct, and the default); or, where the
-// HTTP handler is wrapped in Lending and the RPC handler says Recycle when it has done with the bytes, it keeps the buffer and
-// gives Connect another: then the payload is not copied and nothing of its size is allocated.
+// Connect reclaims its receive buffer as soon as the codec returns. By default the codec copies the message once, and the bytes fields alias that copy. If the HTTP handler is wrapped in Lending, the codec instead keeps the buffer and gives Connect a spare. If the RPC handler then calls Recycle, the payload is neither copied nor allocated.
 //
-// This is a leaf that both the brokers' services and the SDK import: it imports nothing of ours.
+// The package imports no other Malachi package, so both the services and the SDK can use it.
 package codec
 
 import (
@@ -23,11 +18,9 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// Codec is a connect.StableCodec of the name "proto". Safe for concurrent use. Give it to connecthttp.WithCodecs before the JSON
-// codec.
+// Codec is a connect.StableCodec named "proto". It is safe for concurrent use. Pass it to connecthttp.WithCodecs before the JSON codec.
 //
-// Bytes fields of what it decodes share one backing array (their capacity ends at their length): whoever keeps one small field
-// for long keeps the whole message.
+// Decoded bytes fields share one backing array and have no spare capacity. Retaining one field retains the whole message.
 type Codec struct {
 	*connectproto.BinaryCodec
 	plans sync.Map // protoreflect.FullName -> plan
@@ -41,7 +34,7 @@ func New() *Codec { return &Codec{BinaryCodec: connectproto.NewBinaryCodec()} }
 func (c *Codec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) error {
 	m, ok := msg.(proto.Message)
 	if !ok {
-		return fmt.Errorf("decode message: %T is no protobuf message", msg)
+		return fmt.Errorf("decode message: %T is not a protobuf message", msg)
 	}
 	p := c.planFor(m.ProtoReflect().Descriptor())
 	if len(p) == 0 {
@@ -51,7 +44,7 @@ func (c *Codec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) error
 	if !lent {
 		data, err := io.ReadAll(src)
 		if err != nil {
-			return err // as it came: Connect tells its own errors by identity
+			return err // unwrapped, because Connect compares its errors by identity
 		}
 		buf = bytes.NewBuffer(data)
 	}
@@ -68,8 +61,7 @@ func (c *Codec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) error
 	return p.decode(data, m)
 }
 
-// plan says which fields of a message are taken without a copy: by number, nil for a bytes field, else the plan of a message in
-// which there are some. Fields of a oneof and of maps are left to the protobuf library.
+// plan lists, by number, the fields that are decoded without copying: bytes fields, and messages that contain some. Oneofs and maps are left to the protobuf library.
 type plan map[protowire.Number]step
 
 type step struct {
@@ -129,7 +121,7 @@ func next(data []byte) (num protowire.Number, field, value, rest []byte, err err
 	return num, data[:n+m], nil, data[n+m:], nil
 }
 
-// found reports whether data has a bytes field that the plan takes. What does not parse has none: the library words the error.
+// found reports whether data has a bytes field in the plan. It returns false for malformed data, so that the library reports the error.
 func (p plan) found(data []byte) bool {
 	for len(data) > 0 {
 		num, _, value, rest, err := next(data)

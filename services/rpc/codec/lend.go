@@ -12,7 +12,7 @@ const (
 	recycleUpTo = 16 << 20 // a larger buffer is left to the collector
 )
 
-// buffers are the ones that are not with Connect. Per process, like Connect's own pool, with which it trades.
+// buffers is the process-wide pool of spares that are swapped with Connect's buffers.
 var buffers = sync.Pool{New: func() any { return new(bytes.Buffer) }}
 
 type leaseKey struct{}
@@ -31,10 +31,7 @@ func Lending(h http.Handler) http.Handler {
 	})
 }
 
-// Recycle gives the memory behind the bytes fields of ctx's request message to later requests. ctx is the RPC handler's. The
-// caller warrants that nobody reads these bytes any more: no queue, no cache, no goroutine; after a cancelled or timed-out append
-// it can't, and must not call Recycle. The bytes fields of the message must not be touched afterwards. Without Lending, or a
-// second time, it does nothing.
+// Recycle releases the buffer behind the request's bytes fields for reuse. ctx is the RPC handler's. The caller guarantees that no queue, cache or goroutine still refers to them, so it must not call Recycle after a canceled or timed-out append. Without Lending, or when repeated, it does nothing.
 func Recycle(ctx context.Context) {
 	l, ok := ctx.Value(leaseKey{}).(*lease)
 	if !ok {
@@ -58,7 +55,7 @@ func keep(ctx context.Context, buf *bytes.Buffer) bool {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.buf != nil { // one a request: a long stream must not pile them up
+	if l.buf != nil { // one per request, so that a stream does not accumulate buffers
 		return false
 	}
 	spare := buffers.Get().(*bytes.Buffer)

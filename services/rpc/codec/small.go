@@ -7,11 +7,10 @@ import (
 	"net/http"
 )
 
-// smallBody is up to how many bytes a request's body is copied to go out with its header.
+// smallBody is the largest request body that is copied to be sent with its header.
 const smallBody = 32 << 10
 
-// InOnePiece sends small requests with one write. net/http writes the header first and the body after it where it does not know that the body
-// lies in memory, as it does not with Connect's: the server then wakes up twice, and the first time for nothing.
+// InOnePiece sends each small request in one write. net/http flushes the header separately unless it recognizes an in-memory body, which wakes the server twice.
 func InOnePiece(next http.RoundTripper) http.RoundTripper { return onePiece{next} }
 
 type onePiece struct{ next http.RoundTripper }
