@@ -27,9 +27,12 @@ type Range_State int32
 
 const (
 	Range_STATE_UNSPECIFIED Range_State = 0
-	Range_ACTIVE            Range_State = 1
-	Range_SEALING           Range_State = 2
-	Range_SEALED            Range_State = 3
+	// Accepts writes.
+	Range_ACTIVE Range_State = 1
+	// Is being replaced by a new range after `cluster recover`.
+	Range_SEALING Range_State = 2
+	// Was replaced by a split, merge or restore, and is read-only.
+	Range_SEALED Range_State = 3
 )
 
 // Enum value maps for Range_State.
@@ -79,9 +82,12 @@ type Segment_State int32
 
 const (
 	Segment_STATE_UNSPECIFIED Segment_State = 0
-	Segment_OPEN              Segment_State = 1
-	Segment_SEALED            Segment_State = 2
-	Segment_ABANDONED         Segment_State = 3
+	// Accepts writes.
+	Segment_OPEN Segment_State = 1
+	// Immutable.
+	Segment_SEALED Segment_State = 2
+	// Was sealed without any records.
+	Segment_ABANDONED Segment_State = 3
 )
 
 // Enum value maps for Segment_State.
@@ -128,20 +134,22 @@ func (Segment_State) EnumDescriptor() ([]byte, []int) {
 }
 
 type Topic struct {
-	state      protoimpl.MessageState `protogen:"open.v1"`
-	Name       string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Unique ID. It changes if the topic is deleted and created again.
 	Uid        string                 `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
 	CreateTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=create_time,json=createTime,proto3" json:"create_time,omitempty"`
-	// Rises with every change; pass it to UpdateTopic or DeleteTopic to change only what you have seen.
+	// Increases with every change. Pass it to UpdateTopic or DeleteTopic for a conditional change.
 	MetaVersion uint64 `protobuf:"varint,4,opt,name=meta_version,json=metaVersion,proto3" json:"meta_version,omitempty"`
-	// Free text for people and tools.
+	// User-defined labels.
 	Labels map[string]string `protobuf:"bytes,5,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// A topic that is protected refuses to be deleted.
-	DeletionProtection bool  `protobuf:"varint,6,opt,name=deletion_protection,json=deletionProtection,proto3" json:"deletion_protection,omitempty"`
-	InitialRanges      int32 `protobuf:"varint,7,opt,name=initial_ranges,json=initialRanges,proto3" json:"initial_ranges,omitempty"`
-	// Name of the policy that says how it is kept.
+	// If true, DeleteTopic is refused.
+	DeletionProtection bool `protobuf:"varint,6,opt,name=deletion_protection,json=deletionProtection,proto3" json:"deletion_protection,omitempty"`
+	// Number of ranges at creation.
+	InitialRanges int32 `protobuf:"varint,7,opt,name=initial_ranges,json=initialRanges,proto3" json:"initial_ranges,omitempty"`
+	// Name of the topic's policy.
 	Policy string `protobuf:"bytes,8,opt,name=policy,proto3" json:"policy,omitempty"`
-	// How many ranges take its records now.
+	// Number of ranges that currently accept writes.
 	ActiveRanges  int32 `protobuf:"varint,9,opt,name=active_ranges,json=activeRanges,proto3" json:"active_ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -245,12 +253,13 @@ type CreateTopicRequest struct {
 	// 1 to 249 characters of A-Z a-z 0-9 . _ -, beginning with a letter or digit.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// A power of two, 1 to 256; 0 means 1.
-	InitialRanges      int32             `protobuf:"varint,2,opt,name=initial_ranges,json=initialRanges,proto3" json:"initial_ranges,omitempty"`
-	Labels             map[string]string `protobuf:"bytes,3,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	DeletionProtection bool              `protobuf:"varint,4,opt,name=deletion_protection,json=deletionProtection,proto3" json:"deletion_protection,omitempty"`
-	// Makes a retry safe: the same nonce answers the topic that it made. Empty: a retry may answer TOPIC_EXISTS.
+	InitialRanges int32             `protobuf:"varint,2,opt,name=initial_ranges,json=initialRanges,proto3" json:"initial_ranges,omitempty"`
+	Labels        map[string]string `protobuf:"bytes,3,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// If true, DeleteTopic is refused.
+	DeletionProtection bool `protobuf:"varint,4,opt,name=deletion_protection,json=deletionProtection,proto3" json:"deletion_protection,omitempty"`
+	// Idempotency key: a retry with the same nonce returns the created topic instead of TOPIC_EXISTS.
 	Nonce string `protobuf:"bytes,5,opt,name=nonce,proto3" json:"nonce,omitempty"`
-	// Name of the policy that says how it is kept; empty: "default".
+	// Name of the topic's policy; empty means "default".
 	Policy        string `protobuf:"bytes,6,opt,name=policy,proto3" json:"policy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -373,9 +382,11 @@ func (x *CreateTopicResponse) GetTopic() *Topic {
 }
 
 type ListTopicsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Page          *PageRequest           `protobuf:"bytes,1,opt,name=page,proto3" json:"page,omitempty"`
-	Prefix        string                 `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Pagination; the default is the first 100 entries.
+	Page *PageRequest `protobuf:"bytes,1,opt,name=page,proto3" json:"page,omitempty"`
+	// List only names with this prefix.
+	Prefix        string `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -426,9 +437,10 @@ func (x *ListTopicsRequest) GetPrefix() string {
 
 type ListTopicsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// By name.
-	Topics        []*Topic `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
-	NextPageToken string   `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// Sorted by name.
+	Topics []*Topic `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	// Token for the next page; empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -480,7 +492,7 @@ func (x *ListTopicsResponse) GetNextPageToken() string {
 type DescribeTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Of the ranges; unset: all of them.
+	// Pagination of the ranges; unset returns all.
 	Page          *PageRequest `protobuf:"bytes,2,opt,name=page,proto3" json:"page,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -531,10 +543,11 @@ func (x *DescribeTopicRequest) GetPage() *PageRequest {
 }
 
 type DescribeTopicResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Topic         *Topic                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Ranges        []*Range               `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	NextPageToken string                 `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Topic  *Topic                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Ranges []*Range               `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	// Token for the next page; empty on the last page.
+	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -590,27 +603,30 @@ func (x *DescribeTopicResponse) GetNextPageToken() string {
 	return ""
 }
 
+// A part of a topic's keyspace, stored as a chain of segments.
 type Range struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Slice *KeySlice              `protobuf:"bytes,2,opt,name=slice,proto3" json:"slice,omitempty"`
-	State Range_State            `protobuf:"varint,3,opt,name=state,proto3,enum=malachi.v1.Range_State" json:"state,omitempty"`
-	// Offset of the first record still there.
+	// The part of the keyspace that this entry covers.
+	Slice *KeySlice   `protobuf:"bytes,2,opt,name=slice,proto3" json:"slice,omitempty"`
+	State Range_State `protobuf:"varint,3,opt,name=state,proto3,enum=malachi.v1.Range_State" json:"state,omitempty"`
+	// Offset of the oldest retained record.
 	Start uint64 `protobuf:"varint,4,opt,name=start,proto3" json:"start,omitempty"`
-	// First offset that is not in the range's sealed segments.
+	// End offset of the sealed segments, exclusive.
 	SealedEnd uint64 `protobuf:"varint,5,opt,name=sealed_end,json=sealedEnd,proto3" json:"sealed_end,omitempty"`
-	// Id of the open segment, if any.
+	// ID of the open segment, if any.
 	OpenSegment string `protobuf:"bytes,6,opt,name=open_segment,json=openSegment,proto3" json:"open_segment,omitempty"`
-	Segments    int32  `protobuf:"varint,7,opt,name=segments,proto3" json:"segments,omitempty"`
-	// First offset not yet committed; unset when no primary answers.
+	// Number of segments.
+	Segments int32 `protobuf:"varint,7,opt,name=segments,proto3" json:"segments,omitempty"`
+	// First uncommitted offset (the high watermark); unset if the primary is unreachable.
 	CommittedEnd *uint64 `protobuf:"varint,8,opt,name=committed_end,json=committedEnd,proto3,oneof" json:"committed_end,omitempty"`
-	// Empty, or what the range waits for.
+	// Why the range is not accepting writes; empty if it is not blocked.
 	BlockedBy string `protobuf:"bytes,9,opt,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"`
-	// Size of one copy of its closed segments that retention has not deleted.
+	// Size of the retained sealed segments, before replication.
 	ClosedBytes uint64 `protobuf:"varint,10,opt,name=closed_bytes,json=closedBytes,proto3" json:"closed_bytes,omitempty"`
 	// Number of the range in its topic.
 	Seq uint32 `protobuf:"varint,11,opt,name=seq,proto3" json:"seq,omitempty"`
-	// What took its place, by position.
+	// IDs of the ranges that replaced this one, in keyspace order.
 	Children      []string `protobuf:"bytes,12,rep,name=children,proto3" json:"children,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -732,8 +748,9 @@ func (x *Range) GetChildren() []string {
 
 type SplitRangeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Topic string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Its seq, or its id.
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The range's `seq` or ID.
 	Range         string `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -785,7 +802,7 @@ func (x *SplitRangeRequest) GetRange() string {
 
 type SplitRangeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Those in its place, by position.
+	// The two halves, in keyspace order.
 	Ranges        []*Range `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -830,8 +847,9 @@ func (x *SplitRangeResponse) GetRanges() []*Range {
 
 type MergeRangesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Topic string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Seqs or ids of two halves, in any order.
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The `seq` or ID of two sibling ranges, in any order.
 	Ranges        []string `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -928,15 +946,16 @@ func (x *MergeRangesResponse) GetRange() *Range {
 type UpdateTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// 0: whatever the version is.
+	// Fail unless the topic has this `meta_version`; 0 disables the check.
 	ExpectMetaVersion uint64 `protobuf:"varint,2,opt,name=expect_meta_version,json=expectMetaVersion,proto3" json:"expect_meta_version,omitempty"`
 	// Replaces all labels if set.
-	Labels             *LabelSet `protobuf:"bytes,3,opt,name=labels,proto3" json:"labels,omitempty"`
-	DeletionProtection *bool     `protobuf:"varint,4,opt,name=deletion_protection,json=deletionProtection,proto3,oneof" json:"deletion_protection,omitempty"`
-	// Binds it to another policy, from now on, its old segments too.
+	Labels *LabelSet `protobuf:"bytes,3,opt,name=labels,proto3" json:"labels,omitempty"`
+	// Turns deletion protection on or off, if set.
+	DeletionProtection *bool `protobuf:"varint,4,opt,name=deletion_protection,json=deletionProtection,proto3,oneof" json:"deletion_protection,omitempty"`
+	// Binds the topic, including its existing segments, to this policy.
 	Policy *string `protobuf:"bytes,5,opt,name=policy,proto3,oneof" json:"policy,omitempty"`
-	// Splits and merges ranges, once, until there are so many, all equally wide: a power of two, 1 to 2048. The other changes come first. If the call ends early, the same
-	// again goes on.
+	// Splits and merges the topic into this many equal ranges: a power of two, 1 to 2048. The other
+	// changes are applied first. Repeat an interrupted call to resume it.
 	Ranges        *int32 `protobuf:"varint,6,opt,name=ranges,proto3,oneof" json:"ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1061,8 +1080,9 @@ func (x *LabelSet) GetLabels() map[string]string {
 type UpdateTopicResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Topic *Topic                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// How many ranges were split, and how many pairs were merged, for the ranges that were asked for.
-	Splits        int32 `protobuf:"varint,2,opt,name=splits,proto3" json:"splits,omitempty"`
+	// Number of splits performed.
+	Splits int32 `protobuf:"varint,2,opt,name=splits,proto3" json:"splits,omitempty"`
+	// Number of merges performed.
 	Merges        int32 `protobuf:"varint,3,opt,name=merges,proto3" json:"merges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1120,10 +1140,11 @@ func (x *UpdateTopicResponse) GetMerges() int32 {
 }
 
 type DeleteTopicRequest struct {
-	state             protoimpl.MessageState `protogen:"open.v1"`
-	Name              string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	ExpectMetaVersion uint64                 `protobuf:"varint,2,opt,name=expect_meta_version,json=expectMetaVersion,proto3" json:"expect_meta_version,omitempty"`
-	// Delete this life of the topic only; empty: whichever bears the name.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Fail unless the topic has this `meta_version`; 0 disables the check.
+	ExpectMetaVersion uint64 `protobuf:"varint,2,opt,name=expect_meta_version,json=expectMetaVersion,proto3" json:"expect_meta_version,omitempty"`
+	// If set, delete the topic only if it has this UID.
 	Uid           string `protobuf:"bytes,3,opt,name=uid,proto3" json:"uid,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1217,9 +1238,11 @@ func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
 }
 
 type ListSegmentsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Topic         string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Page          *PageRequest           `protobuf:"bytes,2,opt,name=page,proto3" json:"page,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Pagination; the default is the first 100 entries.
+	Page          *PageRequest `protobuf:"bytes,2,opt,name=page,proto3" json:"page,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1269,9 +1292,10 @@ func (x *ListSegmentsRequest) GetPage() *PageRequest {
 }
 
 type ListSegmentsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Segments      []*Segment             `protobuf:"bytes,1,rep,name=segments,proto3" json:"segments,omitempty"`
-	NextPageToken string                 `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Segments []*Segment             `protobuf:"bytes,1,rep,name=segments,proto3" json:"segments,omitempty"`
+	// Token for the next page; empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1320,31 +1344,37 @@ func (x *ListSegmentsResponse) GetNextPageToken() string {
 	return ""
 }
 
+// A contiguous run of a range's records: the unit of replication, tiering and retention.
 type Segment struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Range string                 `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
-	State Segment_State          `protobuf:"varint,3,opt,name=state,proto3,enum=malachi.v1.Segment_State" json:"state,omitempty"`
-	Base  uint64                 `protobuf:"varint,4,opt,name=base,proto3" json:"base,omitempty"`
-	// Sealed: the recorded end. Open: the committed end where the primary answers.
+	// Range ID.
+	Range string        `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
+	State Segment_State `protobuf:"varint,3,opt,name=state,proto3,enum=malachi.v1.Segment_State" json:"state,omitempty"`
+	// First offset of the segment.
+	Base uint64 `protobuf:"varint,4,opt,name=base,proto3" json:"base,omitempty"`
+	// End offset, exclusive. For an open segment it is the committed end, and unset if the primary is
+	// unreachable.
 	End *uint64 `protobuf:"varint,5,opt,name=end,proto3,oneof" json:"end,omitempty"`
-	// Sealed: the recorded length of the data in bytes, header included, footer not.
+	// Size of a sealed segment's header and batches, without the footer.
 	Bytes *uint64 `protobuf:"varint,6,opt,name=bytes,proto3,oneof" json:"bytes,omitempty"`
-	// Sealed: digest of the data, 16 hex digits.
-	Digest     string                 `protobuf:"bytes,7,opt,name=digest,proto3" json:"digest,omitempty"`
+	// Digest of a sealed segment's data, as 16 hex digits.
+	Digest string `protobuf:"bytes,7,opt,name=digest,proto3" json:"digest,omitempty"`
+	// IDs of the brokers with a replica. For an open segment, the first is the primary.
 	Replicas   []string               `protobuf:"bytes,8,rep,name=replicas,proto3" json:"replicas,omitempty"`
 	CreateTime *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=create_time,json=createTime,proto3" json:"create_time,omitempty"`
 	SealTime   *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=seal_time,json=sealTime,proto3" json:"seal_time,omitempty"`
-	SealReason string                 `protobuf:"bytes,11,opt,name=seal_reason,json=sealReason,proto3" json:"seal_reason,omitempty"`
-	// Set if an operator has given up everything from here on.
+	// Why the segment was sealed, such as "size", "age", "flush" or "primary-gone".
+	SealReason string `protobuf:"bytes,11,opt,name=seal_reason,json=sealReason,proto3" json:"seal_reason,omitempty"`
+	// First offset that an operator declared lost, if any.
 	LostFrom *uint64 `protobuf:"varint,12,opt,name=lost_from,json=lostFrom,proto3,oneof" json:"lost_from,omitempty"`
-	// Brokers that are to get a copy, which counts for nothing yet.
+	// IDs of the brokers that are receiving a replica, which does not count until it is verified.
 	Incoming []string `protobuf:"bytes,13,rep,name=incoming,proto3" json:"incoming,omitempty"`
-	// How many copies on brokers are wanted.
+	// Target number of replicas on brokers.
 	CopiesWanted int32 `protobuf:"varint,14,opt,name=copies_wanted,json=copiesWanted,proto3" json:"copies_wanted,omitempty"`
-	// Its object, if it has one.
+	// The segment's object, once uploaded.
 	Object *StoredObject `protobuf:"bytes,15,opt,name=object,proto3" json:"object,omitempty"`
-	// Why it is still where it is, in words: what it waits for before it is uploaded or evicted.
+	// Human-readable reason why the segment is not yet uploaded or evicted.
 	WaitsFor      string `protobuf:"bytes,16,opt,name=waits_for,json=waitsFor,proto3" json:"waits_for,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1494,7 +1524,8 @@ func (x *Segment) GetWaitsFor() string {
 
 type GetClusterStatusRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Of the brokers, and behind them the metadata groups; unset: all of them. The rest of the answer comes with each page.
+	// Pagination of the brokers, followed by the Raft groups; unset returns all. The other fields are
+	// on every page.
 	Page          *PageRequest `protobuf:"bytes,1,opt,name=page,proto3" json:"page,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1538,15 +1569,21 @@ func (x *GetClusterStatusRequest) GetPage() *PageRequest {
 }
 
 type GetClusterStatusResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	Level         int32                  `protobuf:"varint,2,opt,name=level,proto3" json:"level,omitempty"`
-	Brokers       []*Broker              `protobuf:"bytes,3,rep,name=brokers,proto3" json:"brokers,omitempty"`
-	Vnodes        int32                  `protobuf:"varint,4,opt,name=vnodes,proto3" json:"vnodes,omitempty"`
-	Version       string                 `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`
-	Groups        []*MetadataGroup       `protobuf:"bytes,6,rep,name=groups,proto3" json:"groups,omitempty"`
-	Copies        *Copies                `protobuf:"bytes,7,opt,name=copies,proto3" json:"copies,omitempty"`
-	NextPageToken string                 `protobuf:"bytes,8,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// The cluster's feature level.
+	Level   int32     `protobuf:"varint,2,opt,name=level,proto3" json:"level,omitempty"`
+	Brokers []*Broker `protobuf:"bytes,3,rep,name=brokers,proto3" json:"brokers,omitempty"`
+	// Number of metadata shards.
+	Vnodes int32 `protobuf:"varint,4,opt,name=vnodes,proto3" json:"vnodes,omitempty"`
+	// Software version of the responding broker.
+	Version string `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`
+	// The root group and the metadata shards.
+	Groups []*MetadataGroup `protobuf:"bytes,6,rep,name=groups,proto3" json:"groups,omitempty"`
+	// Under-replication totals.
+	Copies *Copies `protobuf:"bytes,7,opt,name=copies,proto3" json:"copies,omitempty"`
+	// Token for the next page; empty on the last page.
+	NextPageToken string `protobuf:"bytes,8,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1637,16 +1674,18 @@ func (x *GetClusterStatusResponse) GetNextPageToken() string {
 	return ""
 }
 
-// Copies sums up, over all topics, what is short of copies.
+// Under-replication across all topics.
 type Copies struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Sealed segments with fewer copies on brokers that are there than their policy wants, and the bytes of all copies that are missing.
+	// Sealed segments with fewer live replicas than their policy requires.
 	ShortSegments int64 `protobuf:"varint,1,opt,name=short_segments,json=shortSegments,proto3" json:"short_segments,omitempty"`
-	MissingBytes  int64 `protobuf:"varint,2,opt,name=missing_bytes,json=missingBytes,proto3" json:"missing_bytes,omitempty"`
-	// Of these, copies that are being made now, and their bytes.
-	Coming      int64 `protobuf:"varint,3,opt,name=coming,proto3" json:"coming,omitempty"`
+	// Total size of the missing replicas.
+	MissingBytes int64 `protobuf:"varint,2,opt,name=missing_bytes,json=missingBytes,proto3" json:"missing_bytes,omitempty"`
+	// Number of replicas being copied.
+	Coming int64 `protobuf:"varint,3,opt,name=coming,proto3" json:"coming,omitempty"`
+	// Total size of the replicas being copied.
 	ComingBytes int64 `protobuf:"varint,4,opt,name=coming_bytes,json=comingBytes,proto3" json:"coming_bytes,omitempty"`
-	// Open segments with fewer replicas on brokers that are there than their policy wants. They are rolled, not copied.
+	// Under-replicated open segments. They are sealed and replaced instead of copied.
 	ShortOpen     int64 `protobuf:"varint,5,opt,name=short_open,json=shortOpen,proto3" json:"short_open,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1720,23 +1759,28 @@ func (x *Copies) GetShortOpen() int64 {
 type Broker struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Boot  uint64                 `protobuf:"varint,2,opt,name=boot,proto3" json:"boot,omitempty"`
-	// "serving", "degraded", "storage_failed", "disk_full", "disk_hung", as the broker itself says;
-	// empty, with the sizes 0, if it does not answer.
+	// Number of times the broker has started.
+	Boot uint64 `protobuf:"varint,2,opt,name=boot,proto3" json:"boot,omitempty"`
+	// Health as reported by the broker: "serving", "degraded", "storage_failed", "disk_full" or
+	// "disk_hung". If it is unreachable, this is empty and the disk sizes are 0.
 	State          string `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`
 	DiskFreeBytes  uint64 `protobuf:"varint,4,opt,name=disk_free_bytes,json=diskFreeBytes,proto3" json:"disk_free_bytes,omitempty"`
 	DiskTotalBytes uint64 `protobuf:"varint,5,opt,name=disk_total_bytes,json=diskTotalBytes,proto3" json:"disk_total_bytes,omitempty"`
-	// "active", "draining", "decommissioning": what was asked of it.
+	// State set by an operator: "active", "draining" or "decommissioning".
 	AdministrativeState string `protobuf:"bytes,6,opt,name=administrative_state,json=administrativeState,proto3" json:"administrative_state,omitempty"`
-	// The answering broker sees it.
-	Alive  bool                 `protobuf:"varint,7,opt,name=alive,proto3" json:"alive,omitempty"`
+	// Whether the responding broker considers this broker alive.
+	Alive bool `protobuf:"varint,7,opt,name=alive,proto3" json:"alive,omitempty"`
+	// How long the broker has been offline.
 	Absent *durationpb.Duration `protobuf:"bytes,8,opt,name=absent,proto3" json:"absent,omitempty"`
-	// "api", "ops", "rpc", "raft", "gossip" -> host:port.
-	Addresses  map[string]string `protobuf:"bytes,9,rep,name=addresses,proto3" json:"addresses,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The host:port of each listener: "api", "ops", "rpc", "raft" and "gossip".
+	Addresses map[string]string `protobuf:"bytes,9,rep,name=addresses,proto3" json:"addresses,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Placement attributes, such as "zone".
 	Attributes map[string]string `protobuf:"bytes,10,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	Version    string            `protobuf:"bytes,11,opt,name=version,proto3" json:"version,omitempty"`
-	Level      int32             `protobuf:"varint,12,opt,name=level,proto3" json:"level,omitempty"`
-	// What a drain or decommission still waits for, and gossip that does not work with a broker that answers.
+	// Software version.
+	Version string `protobuf:"bytes,11,opt,name=version,proto3" json:"version,omitempty"`
+	// Highest feature level that the broker supports.
+	Level int32 `protobuf:"varint,12,opt,name=level,proto3" json:"level,omitempty"`
+	// Human-readable blockers of a drain or decommission, and connectivity problems.
 	Waits         []string `protobuf:"bytes,13,rep,name=waits,proto3" json:"waits,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1863,16 +1907,20 @@ func (x *Broker) GetWaits() []string {
 	return nil
 }
 
-// A metadata group: the root, or one shard.
+// A Raft group: the root group or a metadata shard.
 type MetadataGroup struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// -1 is the root.
-	Vnode     int32    `protobuf:"varint,1,opt,name=vnode,proto3" json:"vnode,omitempty"`
-	Leader    string   `protobuf:"bytes,2,opt,name=leader,proto3" json:"leader,omitempty"`
-	Voters    []string `protobuf:"bytes,3,rep,name=voters,proto3" json:"voters,omitempty"`
+	// Shard number, or -1 for the root group.
+	Vnode int32 `protobuf:"varint,1,opt,name=vnode,proto3" json:"vnode,omitempty"`
+	// Broker ID of the leader, if known.
+	Leader string `protobuf:"bytes,2,opt,name=leader,proto3" json:"leader,omitempty"`
+	// Broker IDs of the voters.
+	Voters []string `protobuf:"bytes,3,rep,name=voters,proto3" json:"voters,omitempty"`
+	// Broker IDs of the non-voting members.
 	NonVoting []string `protobuf:"bytes,4,rep,name=non_voting,json=nonVoting,proto3" json:"non_voting,omitempty"`
-	Applied   uint64   `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"`
-	// What the next change of its members waits for.
+	// Index of the last Raft entry that the responding broker applied.
+	Applied uint64 `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"`
+	// Human-readable blocker of the next membership change.
 	Waits         string `protobuf:"bytes,6,opt,name=waits,proto3" json:"waits,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1951,10 +1999,13 @@ func (x *MetadataGroup) GetWaits() string {
 }
 
 type BlockedRange struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Topic         string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Range         string                 `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
-	By            string                 `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Range ID.
+	Range string `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
+	// Human-readable reason why the range is blocked.
+	By            string `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2012,7 +2063,7 @@ func (x *BlockedRange) GetBy() string {
 
 type ListBlockedRangesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Unset: all of them.
+	// Pagination; unset returns all.
 	Page          *PageRequest `protobuf:"bytes,1,opt,name=page,proto3" json:"page,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2058,11 +2109,12 @@ func (x *ListBlockedRangesRequest) GetPage() *PageRequest {
 type ListBlockedRangesResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Ranges []*BlockedRange        `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	// Metadata groups (as in MetadataGroup.vnode) that do not answer now: whether ranges of their topics are blocked is not known.
+	// Metadata shards that did not respond. Blocked ranges of their topics are not listed.
 	UnansweredVnodes []int32 `protobuf:"varint,2,rep,packed,name=unanswered_vnodes,json=unansweredVnodes,proto3" json:"unanswered_vnodes,omitempty"`
-	NextPageToken    string  `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Token for the next page; empty on the last page.
+	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListBlockedRangesResponse) Reset() {
@@ -2116,45 +2168,50 @@ func (x *ListBlockedRangesResponse) GetNextPageToken() string {
 	return ""
 }
 
-// What a policy sets. What is missing is unset: it is inherited from the policy "default", and by that one from the built-in values. A bound that is
-// unset, one that is off and one of 0 (nothing is kept beyond it) are three things.
+// The settings of a policy. Unset fields are inherited from the policy "default", and then from the
+// built-in values. For a limit, unset, off (unlimited) and 0 are distinct.
 type PolicySettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Copies of every record, 1 to 7.
+	// Replicas per segment, 1 to 7.
 	ReplicationFactor *int32 `protobuf:"varint,1,opt,name=replication_factor,json=replicationFactor,proto3,oneof" json:"replication_factor,omitempty"`
-	// With fewer live replicas no segment is opened. Not below the quorum, which it is as long as nothing sets it.
+	// Live replicas required to open a segment. The default and minimum is the quorum.
 	MinReplicas *int32 `protobuf:"varint,2,opt,name=min_replicas,json=minReplicas,proto3,oneof" json:"min_replicas,omitempty"`
-	// Who must have a record before it is acknowledged: "quorum" or "all".
+	// Replicas that must fsync a write before it is acknowledged: "quorum" or "all".
 	Acks *string `protobuf:"bytes,3,opt,name=acks,proto3,oneof" json:"acks,omitempty"`
-	// Attribute of brokers over whose values the copies are spread. Empty: over none.
+	// Broker attribute that defines failure domains; empty disables spreading.
 	SpreadBy *string `protobuf:"bytes,4,opt,name=spread_by,json=spreadBy,proto3,oneof" json:"spread_by,omitempty"`
-	// How many of its values a set of copies should reach.
+	// Minimum number of failure domains per replica set.
 	MinDomains *int32 `protobuf:"varint,5,opt,name=min_domains,json=minDomains,proto3,oneof" json:"min_domains,omitempty"`
-	// "soft" or "hard": whether a set that reaches fewer is placed all the same.
+	// If `min_domains` cannot be met, "soft" opens the segment anyway and "hard" blocks writes.
 	Placement *string `protobuf:"bytes,6,opt,name=placement,proto3,oneof" json:"placement,omitempty"`
-	// A segment is closed at this size or age, whichever comes first.
-	SegmentMaxBytes *uint64              `protobuf:"varint,7,opt,name=segment_max_bytes,json=segmentMaxBytes,proto3,oneof" json:"segment_max_bytes,omitempty"`
-	SegmentMaxAge   *durationpb.Duration `protobuf:"bytes,8,opt,name=segment_max_age,json=segmentMaxAge,proto3" json:"segment_max_age,omitempty"`
-	// How long closed segments are kept, wherever they lie, counted from their closing; and how many bytes of them per topic.
-	RetentionMaxAge   *MaxAge   `protobuf:"bytes,9,opt,name=retention_max_age,json=retentionMaxAge,proto3" json:"retention_max_age,omitempty"`
+	// Seal a segment at this size.
+	SegmentMaxBytes *uint64 `protobuf:"varint,7,opt,name=segment_max_bytes,json=segmentMaxBytes,proto3,oneof" json:"segment_max_bytes,omitempty"`
+	// Seal a segment at this age.
+	SegmentMaxAge *durationpb.Duration `protobuf:"bytes,8,opt,name=segment_max_age,json=segmentMaxAge,proto3" json:"segment_max_age,omitempty"`
+	// Delete a segment from brokers and bucket this long after it was sealed or restored.
+	RetentionMaxAge *MaxAge `protobuf:"bytes,9,opt,name=retention_max_age,json=retentionMaxAge,proto3" json:"retention_max_age,omitempty"`
+	// Delete the oldest segments when a topic's sealed segments exceed this size.
 	RetentionMaxBytes *MaxBytes `protobuf:"bytes,10,opt,name=retention_max_bytes,json=retentionMaxBytes,proto3" json:"retention_max_bytes,omitempty"`
-	// Whether closed segments are uploaded, where a bucket is configured.
+	// Whether to upload sealed segments, if a bucket is configured.
 	Tiering *bool `protobuf:"varint,11,opt,name=tiering,proto3,oneof" json:"tiering,omitempty"`
-	// URL of the bucket. Empty: the one that the broker is configured with.
+	// Bucket URL; empty uses the broker's `bucket` setting.
 	TieringBucket *string `protobuf:"bytes,12,opt,name=tiering_bucket,json=tieringBucket,proto3,oneof" json:"tiering_bucket,omitempty"`
-	// In the store's own words. Empty: the bucket's.
+	// Storage class of the objects; empty uses the bucket's.
 	TieringStorageClass *string `protobuf:"bytes,13,opt,name=tiering_storage_class,json=tieringStorageClass,proto3,oneof" json:"tiering_storage_class,omitempty"`
-	// How long after its closing a segment is uploaded.
+	// Time between sealing and uploading a segment.
 	TieringDelay *durationpb.Duration `protobuf:"bytes,14,opt,name=tiering_delay,json=tieringDelay,proto3" json:"tiering_delay,omitempty"`
-	// Which of the uploaded segments keep local copies too.
-	LocalRetentionMaxAge   *MaxAge   `protobuf:"bytes,15,opt,name=local_retention_max_age,json=localRetentionMaxAge,proto3" json:"local_retention_max_age,omitempty"`
+	// Evict the local copies of uploaded segments at this age.
+	LocalRetentionMaxAge *MaxAge `protobuf:"bytes,15,opt,name=local_retention_max_age,json=localRetentionMaxAge,proto3" json:"local_retention_max_age,omitempty"`
+	// Evict the oldest uploaded segments when a topic's local sealed segments exceed this size.
 	LocalRetentionMaxBytes *MaxBytes `protobuf:"bytes,16,opt,name=local_retention_max_bytes,json=localRetentionMaxBytes,proto3" json:"local_retention_max_bytes,omitempty"`
-	// A range that gets more than this each second, for a minute, is split by itself. Bytes count as they are stored.
-	SplitBytesPerSecond   *MaxBytes `protobuf:"bytes,17,opt,name=split_bytes_per_second,json=splitBytesPerSecond,proto3" json:"split_bytes_per_second,omitempty"`
+	// Split a range that sustains more than this many compressed bytes per second.
+	SplitBytesPerSecond *MaxBytes `protobuf:"bytes,17,opt,name=split_bytes_per_second,json=splitBytesPerSecond,proto3" json:"split_bytes_per_second,omitempty"`
+	// Split a range that sustains more than this many records per second.
 	SplitRecordsPerSecond *MaxCount `protobuf:"bytes,18,opt,name=split_records_per_second,json=splitRecordsPerSecond,proto3" json:"split_records_per_second,omitempty"`
-	// How many ranges a topic has at most because of such splits, 1 to 2048. 1: none is split by itself.
+	// Stop automatic splits at this many ranges, 1 to 2048. 1 disables them.
 	MaxRanges *int32 `protobuf:"varint,19,opt,name=max_ranges,json=maxRanges,proto3,oneof" json:"max_ranges,omitempty"`
-	// Delete a consumer group that has had no members for this long. Off by default; needs feature level 4.
+	// Delete a consumer group that has had no members for this long. Off by default; needs feature
+	// level 4.
 	GroupMaxIdle  *MaxAge `protobuf:"bytes,20,opt,name=group_max_idle,json=groupMaxIdle,proto3" json:"group_max_idle,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2330,7 +2387,7 @@ func (x *PolicySettings) GetGroupMaxIdle() *MaxAge {
 	return nil
 }
 
-// A bound on an age that is set.
+// An age limit.
 type MaxAge struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Bound:
@@ -2402,7 +2459,7 @@ type isMaxAge_Bound interface {
 }
 
 type MaxAge_Off struct {
-	// True: there is no bound.
+	// True means unlimited.
 	Off bool `protobuf:"varint,1,opt,name=off,proto3,oneof"`
 }
 
@@ -2414,7 +2471,7 @@ func (*MaxAge_Off) isMaxAge_Bound() {}
 
 func (*MaxAge_Max) isMaxAge_Bound() {}
 
-// A bound on a number of bytes that is set.
+// A size limit, in bytes.
 type MaxBytes struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Bound:
@@ -2486,7 +2543,7 @@ type isMaxBytes_Bound interface {
 }
 
 type MaxBytes_Off struct {
-	// True: there is no bound.
+	// True means unlimited.
 	Off bool `protobuf:"varint,1,opt,name=off,proto3,oneof"`
 }
 
@@ -2498,7 +2555,7 @@ func (*MaxBytes_Off) isMaxBytes_Bound() {}
 
 func (*MaxBytes_Max) isMaxBytes_Bound() {}
 
-// A bound on a count that is set.
+// A count limit.
 type MaxCount struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Bound:
@@ -2570,7 +2627,7 @@ type isMaxCount_Bound interface {
 }
 
 type MaxCount_Off struct {
-	// True: there is no bound.
+	// True means unlimited.
 	Off bool `protobuf:"varint,1,opt,name=off,proto3,oneof"`
 }
 
@@ -2585,15 +2642,15 @@ func (*MaxCount_Max) isMaxCount_Bound() {}
 type Policy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Rises with every change; pass it to UpdatePolicy to change only what you have seen.
+	// Increases with every change. Pass it to UpdatePolicy or DeletePolicy for a conditional change.
 	Version uint64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
-	// What it sets itself.
+	// The settings that this policy sets explicitly.
 	Settings *PolicySettings `protobuf:"bytes,3,opt,name=settings,proto3" json:"settings,omitempty"`
-	// Every setting with the value that counts.
+	// All settings after inheritance.
 	Effective *PolicySettings `protobuf:"bytes,4,opt,name=effective,proto3" json:"effective,omitempty"`
-	// By the name of each setting, where its value comes from: "policy", "default" or "built in".
+	// Source of each effective setting: "policy", "default" or "built in".
 	Origins map[string]string `protobuf:"bytes,5,rep,name=origins,proto3" json:"origins,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Derived: how many copies acknowledge.
+	// Number of replicas that must fsync a write, derived from the settings.
 	Quorum        int32 `protobuf:"varint,6,opt,name=quorum,proto3" json:"quorum,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2672,8 +2729,9 @@ func (x *Policy) GetQuorum() int32 {
 }
 
 type ListPoliciesRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Page          *PageRequest           `protobuf:"bytes,1,opt,name=page,proto3" json:"page,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Pagination; the default is the first 100 entries.
+	Page          *PageRequest `protobuf:"bytes,1,opt,name=page,proto3" json:"page,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2717,9 +2775,10 @@ func (x *ListPoliciesRequest) GetPage() *PageRequest {
 
 type ListPoliciesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// By name.
-	Policies      []*Policy `protobuf:"bytes,1,rep,name=policies,proto3" json:"policies,omitempty"`
-	NextPageToken string    `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// Sorted by name.
+	Policies []*Policy `protobuf:"bytes,1,rep,name=policies,proto3" json:"policies,omitempty"`
+	// Token for the next page; empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2770,10 +2829,11 @@ func (x *ListPoliciesResponse) GetNextPageToken() string {
 
 type CreatePolicyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// As names of topics.
+	// Follows the rules for topic names.
 	Name     string          `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Settings *PolicySettings `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
-	// Makes a retry safe: the same nonce answers the policy that it made, while it is among the newest changes of policies. Empty: a retry may answer CONFLICT.
+	// Idempotency key: a retry with the same nonce returns the created policy instead of CONFLICT.
+	// Only the nonces of recent policy changes are kept.
 	Nonce         string `protobuf:"bytes,3,opt,name=nonce,proto3" json:"nonce,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2876,7 +2936,7 @@ func (x *CreatePolicyResponse) GetPolicy() *Policy {
 
 type DescribePolicyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty: "default".
+	// Policy name; empty means "default".
 	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2965,13 +3025,13 @@ func (x *DescribePolicyResponse) GetPolicy() *Policy {
 
 type UpdatePolicyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty: "default".
+	// Policy name; empty means "default".
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// 0: whichever is there now.
+	// Fail unless the policy has this version; 0 disables the check.
 	ExpectVersion uint64 `protobuf:"varint,2,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
-	// What is set here is set; the rest stays.
+	// Settings to change. Unset fields keep their values.
 	Settings *PolicySettings `protobuf:"bytes,3,opt,name=settings,proto3" json:"settings,omitempty"`
-	// Names of settings that are inherited from now on.
+	// Names of settings to reset to their inherited values.
 	Unset         []string `protobuf:"bytes,4,rep,name=unset,proto3" json:"unset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3080,10 +3140,11 @@ func (x *UpdatePolicyResponse) GetPolicy() *Policy {
 }
 
 type DeletePolicyRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	ExpectVersion uint64                 `protobuf:"varint,2,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
-	// Also while topics are bound to it, or while that cannot be told.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Fail unless the policy has this version; 0 disables the check.
+	ExpectVersion uint64 `protobuf:"varint,2,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
+	// Delete the policy even if it is, or may be, in use.
 	Force         bool `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3176,17 +3237,20 @@ func (*DeletePolicyResponse) Descriptor() ([]byte, []int) {
 	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
-// Either a policy with a change, for all topics that it reaches, or, with topic set, that topic under the policy instead of its own.
+// Previews a policy change for all affected topics, or the binding of one topic to the policy.
 type PreviewPolicyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty: "default".
-	Name     string          `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Policy name; empty means "default".
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Settings to change.
 	Settings *PolicySettings `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
-	Unset    []string        `protobuf:"bytes,3,rep,name=unset,proto3" json:"unset,omitempty"`
-	Topic    string          `protobuf:"bytes,4,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Unset: all of them.
+	// Names of settings to reset to their inherited values.
+	Unset []string `protobuf:"bytes,3,rep,name=unset,proto3" json:"unset,omitempty"`
+	// If set, preview binding this topic to the policy.
+	Topic string `protobuf:"bytes,4,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Pagination; unset returns all.
 	Page *PageRequest `protobuf:"bytes,5,opt,name=page,proto3" json:"page,omitempty"`
-	// It is to be created: there must be none of this name. What CreatePolicy would refuse is refused.
+	// Validate the request as CreatePolicy would. The name must be unused.
 	Create        bool `protobuf:"varint,6,opt,name=create,proto3" json:"create,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3266,9 +3330,10 @@ func (x *PreviewPolicyRequest) GetCreate() bool {
 
 type PreviewPolicyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// By name: those of which anything would be deleted, uploaded or evicted that would not without the change.
-	Topics        []*PolicyEffect `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
-	NextPageToken string          `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// Topics in which the change would cause deletions, uploads or evictions, sorted by name.
+	Topics []*PolicyEffect `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	// Token for the next page; empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3318,11 +3383,14 @@ func (x *PreviewPolicyResponse) GetNextPageToken() string {
 }
 
 type PolicyEffect struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Topic    string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Deleted  *SegmentSum            `protobuf:"bytes,2,opt,name=deleted,proto3" json:"deleted,omitempty"`
-	Uploaded *SegmentSum            `protobuf:"bytes,3,opt,name=uploaded,proto3" json:"uploaded,omitempty"`
-	// Of which the local copies would go; the records stay in the bucket.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Segments that retention would delete.
+	Deleted *SegmentSum `protobuf:"bytes,2,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// Segments that would be uploaded.
+	Uploaded *SegmentSum `protobuf:"bytes,3,opt,name=uploaded,proto3" json:"uploaded,omitempty"`
+	// Segments that would remain only in the bucket.
 	Evicted       *SegmentSum `protobuf:"bytes,4,opt,name=evicted,proto3" json:"evicted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3389,7 +3457,7 @@ func (x *PolicyEffect) GetEvicted() *SegmentSum {
 type SegmentSum struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Segments int64                  `protobuf:"varint,1,opt,name=segments,proto3" json:"segments,omitempty"`
-	// Of one copy.
+	// Total size, before replication.
 	Bytes         uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3440,8 +3508,9 @@ func (x *SegmentSum) GetBytes() uint64 {
 }
 
 type SetBrokerStateRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Broker string                 `protobuf:"bytes,1,opt,name=broker,proto3" json:"broker,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Broker ID.
+	Broker string `protobuf:"bytes,1,opt,name=broker,proto3" json:"broker,omitempty"`
 	// "active", "draining" or "decommissioning".
 	State         string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3537,8 +3606,9 @@ func (x *SetBrokerStateResponse) GetBroker() *Broker {
 }
 
 type ClearFailedRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Broker        string                 `protobuf:"bytes,1,opt,name=broker,proto3" json:"broker,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Broker ID.
+	Broker        string `protobuf:"bytes,1,opt,name=broker,proto3" json:"broker,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3618,12 +3688,14 @@ func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
 
 type ResolveSegmentRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Topic string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// As ListSegments shows it.
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Segment ID from ListSegments.
 	Segment string `protobuf:"bytes,2,opt,name=segment,proto3" json:"segment,omitempty"`
-	// Of a sealed segment: the first offset that no copy holds any more. It must be the one that the answer without it names.
+	// For a sealed segment: the first offset to declare lost. It must equal `can_lose_from` of an
+	// earlier response.
 	LostFrom *uint64 `protobuf:"varint,3,opt,name=lost_from,json=lostFrom,proto3,oneof" json:"lost_from,omitempty"`
-	// Of an open segment: seal it at what is left, without the replicas whose brokers are decommissioned or removed.
+	// For an open segment: seal it without the replicas of decommissioned or removed brokers.
 	GiveUp        bool `protobuf:"varint,4,opt,name=give_up,json=giveUp,proto3" json:"give_up,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3689,13 +3761,13 @@ func (x *ResolveSegmentRequest) GetGiveUp() bool {
 
 type ResolveSegmentResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// As recorded now.
+	// The segment after the call.
 	Segment *Segment `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
-	// What each broker that should hold a copy holds.
+	// State of each expected replica.
 	Copies []*SegmentCopy `protobuf:"bytes,2,rep,name=copies,proto3" json:"copies,omitempty"`
-	// Set where the request could be repeated with it.
+	// The value to pass as `lost_from`, if records can be declared lost.
 	CanLoseFrom *uint64 `protobuf:"varint,3,opt,name=can_lose_from,json=canLoseFrom,proto3,oneof" json:"can_lose_from,omitempty"`
-	// What to do, for people.
+	// Human-readable next step.
 	Advice        string `protobuf:"bytes,4,opt,name=advice,proto3" json:"advice,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3759,14 +3831,18 @@ func (x *ResolveSegmentResponse) GetAdvice() string {
 	return ""
 }
 
+// The state of one replica of a segment.
 type SegmentCopy struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Broker  string                 `protobuf:"bytes,1,opt,name=broker,proto3" json:"broker,omitempty"`
-	Reached bool                   `protobuf:"varint,2,opt,name=reached,proto3" json:"reached,omitempty"`
-	// Everything below verifies. Of an open segment: nothing is said before it is fenced.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Broker ID.
+	Broker string `protobuf:"bytes,1,opt,name=broker,proto3" json:"broker,omitempty"`
+	// Whether the broker responded.
+	Reached bool `protobuf:"varint,2,opt,name=reached,proto3" json:"reached,omitempty"`
+	// All offsets below this one passed verification. Unset for an open segment that is not fenced.
 	VerifiedEnd *uint64 `protobuf:"varint,3,opt,name=verified_end,json=verifiedEnd,proto3,oneof" json:"verified_end,omitempty"`
-	// It holds exactly what is recorded.
-	Intact        bool   `protobuf:"varint,4,opt,name=intact,proto3" json:"intact,omitempty"`
+	// Whether the replica matches the metadata.
+	Intact bool `protobuf:"varint,4,opt,name=intact,proto3" json:"intact,omitempty"`
+	// Why the replica could not be read or verified.
 	Fault         string `protobuf:"bytes,5,opt,name=fault,proto3" json:"fault,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3838,8 +3914,9 @@ func (x *SegmentCopy) GetFault() string {
 }
 
 type RaiseLevelRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Level         int32                  `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The new feature level.
+	Level         int32 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3882,8 +3959,9 @@ func (x *RaiseLevelRequest) GetLevel() int32 {
 }
 
 type RaiseLevelResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Level         int32                  `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The feature level after the call.
+	Level         int32 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -24,21 +24,22 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// How a reader wants payload bytes.
+// The form in which a consumer receives payloads.
 type Encoding int32
 
 const (
-	// The server's choice: TEXT over JSON, DATA over binary protobuf.
+	// TEXT for JSON requests, and DATA for binary protobuf.
 	Encoding_ENCODING_UNSPECIFIED Encoding = 0
-	// `text` where the bytes are UTF-8, else `data`.
+	// `text` if the bytes are valid UTF-8, otherwise `data`.
 	Encoding_TEXT Encoding = 1
-	// `json` where the bytes are a JSON object or list, however it is spelled, or another value in canonical form; else as TEXT does, also where a
-	// float64 does not have every digit of a number. This applies to keys and headers too: the key `4711` arrives as `json`.
-	// Over binary protobuf, payloads nested deeper than 30 levels or larger than 2 MiB when encoded arrive as `text`.
+	// `json` for any JSON object or array, and for other JSON values in canonical form. Anything
+	// else, including numbers that would lose precision, is returned as with TEXT. This applies to
+	// keys and headers too: the key `4711` arrives as `json`. Over binary protobuf, payloads nested
+	// deeper than 30 levels or larger than 2 MiB when encoded arrive as `text`.
 	Encoding_JSON Encoding = 2
-	// `data` always.
+	// Always `data`.
 	Encoding_DATA Encoding = 3
-	// Whole batches as stored, for SDKs: no records are built.
+	// Stored batches instead of decoded records, for SDKs.
 	Encoding_RAW Encoding = 4
 )
 
@@ -90,87 +91,96 @@ func (Encoding) EnumDescriptor() ([]byte, []int) {
 type Reason int32
 
 const (
-	// The server gave no reason, or no server answered.
+	// No reason was given, or no broker responded.
 	Reason_REASON_UNSPECIFIED Reason = 0
-	// An argument is not of the form that it must have. The message names it.
+	// An argument is invalid. The message names it.
 	Reason_INVALID_ARGUMENT Reason = 1
-	// Not a topic's name: 1 to 249 of letters, digits, `.`, `_` and `-`.
+	// A topic name must have 1 to 249 letters, digits, `.`, `_` or `-`, and start with a letter or
+	// digit.
 	Reason_INVALID_TOPIC_NAME Reason = 2
-	// Not a cursor of this topic. Begin at a start position, or with a cursor as it was given out.
+	// The cursor is malformed or belongs to another topic. Use an unmodified cursor or a start
+	// position.
 	Reason_INVALID_CURSOR Reason = 3
-	// The cursor lies behind the end of the topic: it is of another one, or of data that a restore did not bring back. Begin at a start position, or at `nearest_cursor` of the metadata.
+	// The cursor is past the end of the topic. It belongs to another topic, or to data that was not
+	// restored. Use a start position, or `nearest_cursor` from the error's metadata.
 	Reason_BEYOND_END Reason = 4
-	// The range does not exist. Ask for the topic's ranges again.
+	// The range does not exist. Refresh the topic's ranges.
 	Reason_UNKNOWN_RANGE Reason = 5
-	// A batch is damaged, or not in Malachi's format. Build it again.
+	// A batch is corrupt or not in Malachi's format. Rebuild it.
 	Reason_INVALID_BATCH Reason = 6
-	// A record is not of the form that it must have. The message names it.
+	// A record is malformed. The message names it.
 	Reason_INVALID_RECORD Reason = 7
-	// A JSON number would lose digits. Send the value as text.
+	// A JSON number would lose precision. Send the value as text.
 	Reason_INVALID_JSON_NUMBER Reason = 8
-	// More than the limit that the message and the metadata name. Send less at once.
+	// The request exceeds the limit that the message names. Retrying it unchanged does not help.
 	Reason_LIMIT_EXCEEDED Reason = 9
-	// A batch is compressed in a way that this server does not know. Use none, s2 or zstd.
+	// The compression codec is not supported. Use none, s2 or zstd.
 	Reason_UNKNOWN_CODEC Reason = 10
-	// No topic of that name. Create it.
+	// The topic does not exist. Create it first.
 	Reason_TOPIC_NOT_FOUND Reason = 20
-	// There is a topic of that name. Take another one, or use that one.
+	// A topic with this name already exists.
 	Reason_TOPIC_EXISTS Reason = 21
-	// Somebody else has changed it, or its state does not allow this. Read it again, and decide.
+	// The resource was changed concurrently, or its state does not allow the operation. Read it again
+	// before you retry.
 	Reason_CONFLICT Reason = 22
-	// No such segment in the topic: retention may have deleted it.
+	// The segment does not exist. Retention may have deleted it.
 	Reason_SEGMENT_NOT_FOUND Reason = 23
-	// No such range in the topic.
+	// The topic has no such range.
 	Reason_RANGE_NOT_FOUND Reason = 24
-	// No such broker in the cluster.
+	// The cluster has no such broker.
 	Reason_BROKER_NOT_FOUND Reason = 25
-	// No policy of that name. Create it.
+	// The policy does not exist. Create it first.
 	Reason_POLICY_NOT_FOUND Reason = 26
-	// The topic is bound to a policy that does not exist, so its first segment cannot be opened. Bind it to another, or create that one.
+	// The topic's policy does not exist, so its first segment cannot be opened. Create the policy, or
+	// bind the topic to another.
 	Reason_POLICY_UNRESOLVED Reason = 27
-	// The topic has no consumer group of that name. Join it, or reset it to a place.
+	// The consumer group does not exist. A join or a reset creates it.
 	Reason_GROUP_NOT_FOUND Reason = 28
-	// A part of the cluster does not answer. Nothing was done, unless the outcome is said to be unknown.
+	// Part of the cluster is unreachable. The call had no effect, unless `outcome_unknown` is set.
 	Reason_UNAVAILABLE Reason = 40
-	// Too few copies confirmed the write in time. It may be in the log.
+	// Too few replicas acknowledged the write in time. It may have been stored.
 	Reason_NO_QUORUM Reason = 41
-	// The range has moved to another broker meanwhile.
+	// The range has moved to another broker.
 	Reason_STALE_ROUTE Reason = 42
-	// The broker has as much work as it takes at once.
+	// The broker is at capacity. Back off and retry.
 	Reason_OVERLOADED Reason = 43
-	// No broker that may hold the range has room. Add disk space, or shorten retention. Reads go on.
+	// No eligible broker has free disk space. Add space or shorten retention. Reads continue.
 	Reason_DISK_FULL Reason = 44
-	// The broker's disk has failed. Others take over; see its log.
+	// The broker's disk has failed, and its ranges are failing over. See its log.
 	Reason_STORAGE_FAILED Reason = 45
-	// The broker is being stopped. Another one serves.
+	// The broker is shutting down. Use another broker.
 	Reason_SHUTTING_DOWN Reason = 46
-	// The time that the caller gave was over.
+	// The call's deadline expired.
 	Reason_DEADLINE Reason = 47
-	// The range waits for something that the message names; `malachi range list --blocked` lists all of them.
+	// The range is not accepting writes. The message and `malachi range list --blocked` give the
+	// cause.
 	Reason_RANGE_BLOCKED Reason = 48
-	// The `Malachi-Cluster` header of the request names another cluster than this broker's. Nothing was done. Use another broker.
+	// The `Malachi-Cluster` header names a different cluster. The call had no effect. Use another
+	// broker.
 	Reason_WRONG_CLUSTER Reason = 49
-	// The cursor lies before data that was lost, and the caller asked to fail there. Go on without `fail_on_gap`.
+	// Records after the cursor were lost, and `fail_on_gap` is set. Unset it to skip the gap.
 	Reason_DATA_LOST Reason = 60
-	// The cursor lies before data that retention has deleted, and the caller asked to fail there. Go on without `fail_on_gap`.
+	// Retention deleted records after the cursor, and `fail_on_gap` is set. Unset it to skip the gap.
 	Reason_DATA_TRIMMED Reason = 61
-	// No copy of the data verifies. See `malachi segment verify` and `malachi segment resolve`.
+	// No replica of the data is intact. See `malachi segment verify` and `malachi segment resolve`.
 	Reason_DATA_CORRUPT Reason = 62
-	// The producer has written a newer batch to the range already, so this one came too late. Nothing was written.
+	// The range already has a newer batch from this producer. Nothing was written.
 	Reason_STALE_SEQUENCE Reason = 80
-	// Another program goes on under the producer's id, in a newer epoch. Nothing was written.
+	// The producer ID is in use with a newer epoch. Nothing was written.
 	Reason_FENCED_PRODUCER Reason = 81
-	// A part of the batch may be in the log already. Brokers cut it by themselves: send it again as it is.
+	// Internal: part of a retried batch may already be stored. The broker handles this by splitting
+	// the batch, so clients do not receive it.
 	Reason_RESPLIT Reason = 82
-	// The group does not have this member: it has left, was silent for its session, or another one has taken its place. Join again.
+	// The member left the group, timed out or was replaced. Discard uncommitted work and join again.
 	Reason_MEMBER_GONE Reason = 90
-	// The range is not this member's. Nothing was changed. Commit with the cursor of the last page.
+	// The member does not own the range. Nothing was committed. Commit with the cursor of the last
+	// page.
 	Reason_NOT_OWNER Reason = 91
-	// The group has members. Stop them, or force it.
+	// The group has active members. Stop them, or set `force`.
 	Reason_GROUP_HAS_MEMBERS Reason = 92
-	// A fault of the server. Its log has the details, under the request's id.
+	// Internal error. Search the broker's log for the request ID.
 	Reason_INTERNAL Reason = 100
-	// This server does not have the call. It may be older than the caller.
+	// The broker does not implement the call. It may be older than the client.
 	Reason_UNIMPLEMENTED Reason = 101
 )
 
@@ -295,9 +305,9 @@ type Gap_Kind int32
 
 const (
 	Gap_KIND_UNSPECIFIED Gap_Kind = 0
-	// Retention or an administrator removed it.
+	// Deleted by retention or an administrator.
 	Gap_TRIMMED Gap_Kind = 1
-	// It was lost and recorded as lost.
+	// Declared lost.
 	Gap_LOST Gap_Kind = 2
 )
 
@@ -342,8 +352,8 @@ func (Gap_Kind) EnumDescriptor() ([]byte, []int) {
 	return file_malachi_v1_common_proto_rawDescGZIP(), []int{5, 0}
 }
 
-// Bytes of a key, a value or a header's value, in the form that suits the writer. Exactly one form is set; none set is "absent"
-// for a key and "empty" for a value or header value. What is stored are bytes: the form is not remembered.
+// A key, value or header value. Only the bytes are stored, not the form. With no form set, a key is
+// absent and a value is empty.
 type Payload struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Form:
@@ -435,8 +445,8 @@ type Payload_Text struct {
 }
 
 type Payload_Json struct {
-	// Any JSON value; stored as canonical JSON (RFC 8785 ordering and number form). A number beyond ±(2^53-1), or with
-	// more digits than a float64 has, is refused: send text.
+	// Any JSON value, stored as canonical JSON (RFC 8785). A number beyond ±(2^53-1), or with more
+	// digits than a float64 holds, is refused; send it as text.
 	Json *structpb.Value `protobuf:"bytes,3,opt,name=json,proto3,oneof"`
 }
 
@@ -499,17 +509,17 @@ func (x *Header) GetValue() *Payload {
 	return nil
 }
 
-// One record as curl and browsers see it.
+// A record to produce.
 type Record struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Absent and empty are different keys. Records without a key are spread.
+	// Determines the range. Records without a key are spread over the ranges; an empty key is a key.
 	Key     *Payload  `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	Value   *Payload  `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	Headers []*Header `protobuf:"bytes,3,rep,name=headers,proto3" json:"headers,omitempty"`
-	// Set by the producer; the time of arrival if the producer sent none. Kept to the nanosecond.
+	// Producer timestamp, with nanosecond precision. Defaults to the time of arrival.
 	Time *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=time,proto3" json:"time,omitempty"`
-	// The topic that the record was read from, set by `malachi consume -o json` when it reads several topics.
-	// Produce ignores it: records always go to the topic of the request.
+	// The topic that the record was read from, set by `malachi consume -o json` when it reads several
+	// topics. Produce ignores it: records always go to the topic of the request.
 	Topic         string `protobuf:"bytes,5,opt,name=topic,proto3" json:"topic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -580,16 +590,18 @@ func (x *Record) GetTopic() string {
 	return ""
 }
 
-// Why a call failed. Attached as a detail to every Connect error. The catalogue of reasons is this enum and nothing else.
+// The cause of a failed call, attached as a detail to every Connect error.
 type ErrorDetail struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Reason Reason                 `protobuf:"varint,1,opt,name=reason,proto3,enum=malachi.v1.Reason" json:"reason,omitempty"`
-	// What the reason is about: "topic", "limit", "limit_bytes", "actual_bytes", "record_index", "stored_records", "nearest_cursor", "config_key" … "request_id" is that of the answer's header
-	// X-Request-Id and of the broker's log lines about the call.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Stable, machine-readable cause.
+	Reason Reason `protobuf:"varint,1,opt,name=reason,proto3,enum=malachi.v1.Reason" json:"reason,omitempty"`
+	// Context such as "topic", "limit", "limit_bytes", "actual_bytes", "record_index",
+	// "stored_records" and "nearest_cursor". "request_id" matches the X-Request-Id header and the
+	// broker's log.
 	Metadata map[string]string `protobuf:"bytes,2,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Set when the same call may succeed later.
+	// Suggested backoff, set if a retry may succeed.
 	RetryDelay *durationpb.Duration `protobuf:"bytes,3,opt,name=retry_delay,json=retryDelay,proto3" json:"retry_delay,omitempty"`
-	// The append was tried and its fate is not known: it may be in the log.
+	// The write may have been stored despite the error.
 	OutcomeUnknown bool `protobuf:"varint,4,opt,name=outcome_unknown,json=outcomeUnknown,proto3" json:"outcome_unknown,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -653,12 +665,13 @@ func (x *ErrorDetail) GetOutcomeUnknown() bool {
 	return false
 }
 
-// A half-open page of a list: pass page_token back to go on, for as long as you like: it holds also when the entry that it stands behind is gone. An empty
-// next_page_token ends the list.
+// Pagination of a list.
 type PageRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 1000; 0 means 100.
-	PageSize      int32  `protobuf:"varint,1,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	PageSize int32 `protobuf:"varint,1,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// The `next_page_token` of the previous response. Tokens do not expire, and stay valid when
+	// entries are deleted.
 	PageToken     string `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -708,13 +721,13 @@ func (x *PageRequest) GetPageToken() string {
 	return ""
 }
 
-// A stretch of a topic that a reader did not get because it is no longer there.
+// Records that a consumer skipped because they no longer exist.
 type Gap struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Kind  Gap_Kind               `protobuf:"varint,1,opt,name=kind,proto3,enum=malachi.v1.Gap_Kind" json:"kind,omitempty"`
-	// Offsets skipped (control batches included); unset where the number is not known.
+	// Number of offsets skipped, including control batches; unset if unknown.
 	Offsets *uint64 `protobuf:"varint,2,opt,name=offsets,proto3,oneof" json:"offsets,omitempty"`
-	// For people: which range.
+	// The affected range, for display.
 	Range         string `protobuf:"bytes,3,opt,name=range,proto3" json:"range,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -22,7 +22,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Where an empty cursor begins. Nothing set means earliest.
+// A position at which to start reading. The default is earliest.
 type StartPosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to At:
@@ -104,10 +104,12 @@ type isStartPosition_At interface {
 }
 
 type StartPosition_Earliest struct {
+	// The oldest retained record.
 	Earliest bool `protobuf:"varint,1,opt,name=earliest,proto3,oneof"`
 }
 
 type StartPosition_Latest struct {
+	// The end of the topic: only new records are read.
 	Latest bool `protobuf:"varint,2,opt,name=latest,proto3,oneof"`
 }
 
@@ -124,22 +126,27 @@ func (*StartPosition_Time) isStartPosition_At() {}
 
 type FetchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Topic string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Opaque. Empty: begin at `start`.
-	Cursor string         `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	Start  *StartPosition `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
-	// 0 means 1000; at most 100000. With RAW it is counted in whole batches' records and at least one batch comes.
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Cursor from an earlier response; empty uses `start`.
+	Cursor string `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// Start position, used if `cursor` is empty.
+	Start *StartPosition `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
+	// Maximum records per page, up to 100000; 0 means 1000. RAW returns whole batches, and at least
+	// one.
 	MaxRecords int32 `protobuf:"varint,4,opt,name=max_records,json=maxRecords,proto3" json:"max_records,omitempty"`
-	// Of payload. 0 means 1 MiB; at most 8 MiB. At least one record comes if there is one, whatever its size.
+	// Maximum payload bytes per page, up to 8 MiB; 0 means 1 MiB. The first record is returned
+	// whatever its size.
 	MaxBytes int32 `protobuf:"varint,5,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
-	// Wait up to so long for the first record. 0: do not wait. At most 60000.
-	WaitMs   int32    `protobuf:"varint,6,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
+	// Long poll: wait this long for the first record, up to 60000. 0 returns immediately.
+	WaitMs int32 `protobuf:"varint,6,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
+	// Form of the returned payloads.
 	Encoding Encoding `protobuf:"varint,7,opt,name=encoding,proto3,enum=malachi.v1.Encoding" json:"encoding,omitempty"`
-	// Fail with DATA_TRIMMED or DATA_LOST instead of moving on over a gap.
+	// Fail with DATA_TRIMMED or DATA_LOST instead of skipping a gap.
 	FailOnGap bool `protobuf:"varint,8,opt,name=fail_on_gap,json=failOnGap,proto3" json:"fail_on_gap,omitempty"`
-	// If the page is empty, find out whether the cursor stands at the end of everything acknowledged.
+	// If the page is empty, report `at_tail`.
 	WantAtTail bool `protobuf:"varint,9,opt,name=want_at_tail,json=wantAtTail,proto3" json:"want_at_tail,omitempty"`
-	// A cursor at which the topic is taken to end, whatever has been written since. Batches are not cut there. Empty: read what there is.
+	// Optional cursor at which to stop reading. Batches are not split at this position.
 	End           string `protobuf:"bytes,10,opt,name=end,proto3" json:"end,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -247,16 +254,18 @@ func (x *FetchRequest) GetEnd() string {
 
 type FetchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// In the order of each key; no order is promised between keys.
+	// Ordered per key. There is no order between keys.
 	Records []*FetchedRecord `protobuf:"bytes,1,rep,name=records,proto3" json:"records,omitempty"`
-	// With RAW: whole batches, of which a reader leaves out the first `skip_records`. Who stops within a page makes a cursor for that: see GetCursor.
+	// Set instead of `records` with RAW. Use GetCursor for a position inside the page.
 	Batches []*RawBatch `protobuf:"bytes,2,rep,name=batches,proto3" json:"batches,omitempty"`
-	// Always set: where the next Fetch begins.
+	// Cursor for the next call. Always set.
 	Cursor string `protobuf:"bytes,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	Gaps   []*Gap `protobuf:"bytes,4,rep,name=gaps,proto3" json:"gaps,omitempty"`
-	// Set only if asked for and known. With `end` it says whether that place is reached.
+	// Records that this page skipped because they no longer exist.
+	Gaps []*Gap `protobuf:"bytes,4,rep,name=gaps,proto3" json:"gaps,omitempty"`
+	// Whether the cursor has reached the end of all acknowledged records, or `end`. Set only if
+	// requested and known.
 	AtTail *bool `protobuf:"varint,5,opt,name=at_tail,json=atTail,proto3,oneof" json:"at_tail,omitempty"`
-	// Base URL of the broker that takes the records of most ranges that are read, if that is another one than was asked: going there saves a hop. Advisory.
+	// Routing hint: base URL of the primary of most ranges read, if it is another broker.
 	Server        string `protobuf:"bytes,6,opt,name=server,proto3" json:"server,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -339,11 +348,12 @@ type FetchedRecord struct {
 	Key     *Payload               `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	Value   *Payload               `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	Headers []*Header              `protobuf:"bytes,3,rep,name=headers,proto3" json:"headers,omitempty"`
-	Time    *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=time,proto3" json:"time,omitempty"`
-	// When the primary took the record: what `start.time` and retention count by.
+	// Producer timestamp.
+	Time *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=time,proto3" json:"time,omitempty"`
+	// When the primary appended the record. `start.time` refers to this time.
 	AppendTime *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=append_time,json=appendTime,proto3" json:"append_time,omitempty"`
-	// Which record this is, within its topic: the same each time that it is read, and of each copy that a producer with an id has stored by sending it again. A
-	// reader that remembers it can drop what comes twice. Opaque.
+	// Opaque ID within the topic, for deduplication by consumers. It is the same on every read, and
+	// for duplicates from the retries of an idempotent producer.
 	Id            string `protobuf:"bytes,6,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -425,7 +435,7 @@ type RawBatch struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In Malachi's batch format, as stored.
 	Data []byte `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
-	// Records of the batch to leave out at its front, because an earlier page delivered them.
+	// Number of leading records to skip, because an earlier page delivered them.
 	SkipRecords   int32 `protobuf:"varint,2,opt,name=skip_records,json=skipRecords,proto3" json:"skip_records,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -476,16 +486,22 @@ func (x *RawBatch) GetSkipRecords() int32 {
 }
 
 type SubscribeRequest struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Topic    string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Cursor   string                 `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	Start    *StartPosition         `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
-	Encoding Encoding               `protobuf:"varint,4,opt,name=encoding,proto3,enum=malachi.v1.Encoding" json:"encoding,omitempty"`
-	// Largest page: as in Fetch.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Cursor from an earlier page; empty uses `start`.
+	Cursor string `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// Start position, used if `cursor` is empty.
+	Start *StartPosition `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
+	// Form of the returned payloads.
+	Encoding Encoding `protobuf:"varint,4,opt,name=encoding,proto3,enum=malachi.v1.Encoding" json:"encoding,omitempty"`
+	// Maximum records per page, as in FetchRequest.
 	MaxRecords int32 `protobuf:"varint,5,opt,name=max_records,json=maxRecords,proto3" json:"max_records,omitempty"`
-	MaxBytes   int32 `protobuf:"varint,6,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
-	FailOnGap  bool  `protobuf:"varint,7,opt,name=fail_on_gap,json=failOnGap,proto3" json:"fail_on_gap,omitempty"`
-	// Milliseconds between heartbeats when nothing arrives; 0 means 10000; 100 to 60000.
+	// Maximum payload bytes per page, as in FetchRequest.
+	MaxBytes int32 `protobuf:"varint,6,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	// Fail with DATA_TRIMMED or DATA_LOST instead of skipping a gap.
+	FailOnGap bool `protobuf:"varint,7,opt,name=fail_on_gap,json=failOnGap,proto3" json:"fail_on_gap,omitempty"`
+	// Heartbeat interval while idle, 100 to 60000; 0 means 10000.
 	HeartbeatMs   int32 `protobuf:"varint,8,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -579,9 +595,10 @@ func (x *SubscribeRequest) GetHeartbeatMs() int32 {
 
 type SubscribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A page, or an empty one as heartbeat. `cursor` is always set: resume from it.
-	Page          *FetchResponse `protobuf:"bytes,1,opt,name=page,proto3" json:"page,omitempty"`
-	Heartbeat     bool           `protobuf:"varint,2,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
+	// The next page. Use its cursor to resume after a disconnect.
+	Page *FetchResponse `protobuf:"bytes,1,opt,name=page,proto3" json:"page,omitempty"`
+	// True if the page is an empty heartbeat.
+	Heartbeat     bool `protobuf:"varint,2,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -632,15 +649,17 @@ func (x *SubscribeResponse) GetHeartbeat() bool {
 
 type GetCursorRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Topic string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Start *StartPosition         `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
-	// Empty: begin at `start`.
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Start position, used if `cursor` is empty.
+	Start *StartPosition `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
+	// Cursor to advance by `delivered`; empty uses `start`.
 	Cursor string `protobuf:"bytes,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	// What a reader of RAW has had of the page behind `cursor`. The answer is the place behind that: from there nothing comes twice, and only gaps in what it has not had
-	// are told.
+	// The consumed part of the RAW page that starts at `cursor`. The returned cursor is after those
+	// records and their gaps.
 	Delivered []*Delivered `protobuf:"bytes,4,rep,name=delivered,proto3" json:"delivered,omitempty"`
-	// Resolve `earliest` or a past time from this broker's cached metadata. Use it as a last resort when the metadata has
-	// no quorum: the cursor may belong to a topic that has been deleted since.
+	// Resolve `earliest` or a past time from this broker's cached metadata. Use it as a last resort
+	// when the metadata has no quorum: the cursor may belong to a topic that has been deleted since.
 	AllowStale    bool `protobuf:"varint,5,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -711,11 +730,13 @@ func (x *GetCursorRequest) GetAllowStale() bool {
 	return false
 }
 
-// Delivered says that of the batches whose headers name this slice everything below an offset was read.
+// Progress within a partly consumed RAW page.
 type Delivered struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Slice         *KeySlice              `protobuf:"bytes,1,opt,name=slice,proto3" json:"slice,omitempty"`
-	Offset        uint64                 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The slice in the headers of the consumed batches.
+	Slice *KeySlice `protobuf:"bytes,1,opt,name=slice,proto3" json:"slice,omitempty"`
+	// All records of those batches below this offset were consumed.
+	Offset        uint64 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -767,7 +788,7 @@ func (x *Delivered) GetOffset() uint64 {
 type GetCursorResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Cursor string                 `protobuf:"bytes,1,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	// Base URLs of the brokers: as in GetRoutesResponse.
+	// Base URLs of the brokers, as in GetRoutesResponse.
 	Servers       []string `protobuf:"bytes,2,rep,name=servers,proto3" json:"servers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -24,29 +24,37 @@ const (
 
 type PollRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Topic string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// 1 to 249 of letters, digits, `.`, `_` and `-`.
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Consumer group name: 1 to 249 letters, digits, `.`, `_` or `-`, starting with a letter or
+	// digit.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	// Empty: join.
+	// Member ID from an earlier response; empty joins the group.
 	Member string `protobuf:"bytes,3,opt,name=member,proto3" json:"member,omitempty"`
-	// Of the last page. Empty: go on where the group is.
+	// Cursor of the previous page; empty resumes at the committed position.
 	Cursor string `protobuf:"bytes,4,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	// Up to where records are worked off, if that is not all before `cursor`: the cursor of an earlier page.
+	// Cursor to commit instead of `cursor`, if the member has fetched more than it has processed.
 	Worked string `protobuf:"bytes,5,opt,name=worked,proto3" json:"worked,omitempty"`
-	// What of the page behind `worked` is worked off, too.
+	// Additional records to commit from the partly processed page that starts at `worked`.
 	Delivered []*Delivered `protobuf:"bytes,6,rep,name=delivered,proto3" json:"delivered,omitempty"`
-	// Joining: see JoinRequest.
-	Start     *StartPosition `protobuf:"bytes,7,opt,name=start,proto3" json:"start,omitempty"`
-	Name      string         `protobuf:"bytes,8,opt,name=name,proto3" json:"name,omitempty"`
-	SessionMs int32          `protobuf:"varint,9,opt,name=session_ms,json=sessionMs,proto3" json:"session_ms,omitempty"`
-	// As in FetchRequest. `wait_ms` is at most 10000, and at most a third of the session.
-	MaxRecords int32    `protobuf:"varint,10,opt,name=max_records,json=maxRecords,proto3" json:"max_records,omitempty"`
-	MaxBytes   int32    `protobuf:"varint,11,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
-	WaitMs     int32    `protobuf:"varint,12,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
-	Encoding   Encoding `protobuf:"varint,13,opt,name=encoding,proto3,enum=malachi.v1.Encoding" json:"encoding,omitempty"`
-	FailOnGap  bool     `protobuf:"varint,14,opt,name=fail_on_gap,json=failOnGap,proto3" json:"fail_on_gap,omitempty"`
-	// If the page is empty, find out whether the member has read all of its ranges. A member without ranges is at
-	// the tail only when the whole group has committed that far.
+	// When joining: the start position of a new group.
+	Start *StartPosition `protobuf:"bytes,7,opt,name=start,proto3" json:"start,omitempty"`
+	// When joining: the static member name, as in JoinRequest.
+	Name string `protobuf:"bytes,8,opt,name=name,proto3" json:"name,omitempty"`
+	// When joining: the session timeout, as in JoinRequest.
+	SessionMs int32 `protobuf:"varint,9,opt,name=session_ms,json=sessionMs,proto3" json:"session_ms,omitempty"`
+	// Maximum records per page, as in FetchRequest.
+	MaxRecords int32 `protobuf:"varint,10,opt,name=max_records,json=maxRecords,proto3" json:"max_records,omitempty"`
+	// Maximum payload bytes per page, as in FetchRequest.
+	MaxBytes int32 `protobuf:"varint,11,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	// Long poll time: at most 10000, and at most a third of the session timeout.
+	WaitMs int32 `protobuf:"varint,12,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
+	// Form of the returned payloads.
+	Encoding Encoding `protobuf:"varint,13,opt,name=encoding,proto3,enum=malachi.v1.Encoding" json:"encoding,omitempty"`
+	// Fail with DATA_TRIMMED or DATA_LOST instead of skipping a gap.
+	FailOnGap bool `protobuf:"varint,14,opt,name=fail_on_gap,json=failOnGap,proto3" json:"fail_on_gap,omitempty"`
+	// If the page is empty, find out whether the member has read all of its ranges. A member without
+	// ranges is at the tail only when the whole group has committed that far.
 	WantAtTail bool `protobuf:"varint,15,opt,name=want_at_tail,json=wantAtTail,proto3" json:"want_at_tail,omitempty"`
 	// A cursor of the topic at which reading stops, as in FetchRequest.
 	End string `protobuf:"bytes,16,opt,name=end,proto3" json:"end,omitempty"`
@@ -207,16 +215,19 @@ func (x *PollRequest) GetFetched() string {
 
 type PollResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// For the next calls.
+	// Member ID for later calls.
 	Member string `protobuf:"bytes,1,opt,name=member,proto3" json:"member,omitempty"`
-	// A page as of Fetch. The one of a call that joins is empty.
-	Page       *FetchResponse `protobuf:"bytes,2,opt,name=page,proto3" json:"page,omitempty"`
-	Assignment *Assignment    `protobuf:"bytes,3,opt,name=assignment,proto3" json:"assignment,omitempty"`
-	// Records may be worked on until so long after this call was sent. Behind that, without another answer, they may be somebody else's.
+	// The next page. It is empty for a call that joins.
+	Page *FetchResponse `protobuf:"bytes,2,opt,name=page,proto3" json:"page,omitempty"`
+	// The member's current assignment.
+	Assignment *Assignment `protobuf:"bytes,3,opt,name=assignment,proto3" json:"assignment,omitempty"`
+	// The member owns its ranges for this long after it sent the request. Stop processing then,
+	// unless a later response has extended the lease.
 	AliveMs int32 `protobuf:"varint,4,opt,name=alive_ms,json=aliveMs,proto3" json:"alive_ms,omitempty"`
 	// The broker applied the request's `end`. Older brokers ignore that field.
 	EndApplied bool `protobuf:"varint,5,opt,name=end_applied,json=endApplied,proto3" json:"end_applied,omitempty"`
-	// The member has read past a split or merge. The group can assign the new ranges after its next commit.
+	// The member has read past a split or merge. The group can assign the new ranges after its next
+	// commit.
 	SplitPending  bool `protobuf:"varint,6,opt,name=split_pending,json=splitPending,proto3" json:"split_pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -294,19 +305,19 @@ func (x *PollResponse) GetSplitPending() bool {
 	return false
 }
 
-// What a member has of its group's topic.
+// The ranges that a group member owns.
 type Assignment struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Rises whenever ranges change hands in the group.
+	// Increases with every rebalance of the group.
 	Generation uint64 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
-	// Rises with every change of the group.
+	// Increases with every change to the group.
 	Version uint64           `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
 	Ranges  []*AssignedRange `protobuf:"bytes,3,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	// How many members the group has.
+	// Number of members in the group.
 	Members int32 `protobuf:"varint,4,opt,name=members,proto3" json:"members,omitempty"`
-	// How many ranges the member gets once others have given them up.
+	// Number of ranges that the member will get when their owners release them.
 	Coming int32 `protobuf:"varint,5,opt,name=coming,proto3" json:"coming,omitempty"`
-	// Others wait until the member has said that what it has had of some range is worked off: it is to change hands, or was merged with theirs.
+	// A rebalance or a merge is waiting for this member to commit the records it has fetched.
 	CommitWanted  bool `protobuf:"varint,6,opt,name=commit_wanted,json=commitWanted,proto3" json:"commit_wanted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -386,9 +397,12 @@ func (x *Assignment) GetCommitWanted() bool {
 
 type AssignedRange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Range string                 `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
-	Slice *KeySlice              `protobuf:"bytes,2,opt,name=slice,proto3" json:"slice,omitempty"`
-	// Another member is to have it. Nothing of it comes any more, and it changes hands once what came is worked off.
+	// Range ID.
+	Range string `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
+	// The part of the keyspace that this entry covers.
+	Slice *KeySlice `protobuf:"bytes,2,opt,name=slice,proto3" json:"slice,omitempty"`
+	// The range is being revoked. It yields no more records, and is reassigned once the fetched
+	// records are committed.
 	Leaving       bool `protobuf:"varint,3,opt,name=leaving,proto3" json:"leaving,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -447,14 +461,17 @@ func (x *AssignedRange) GetLeaving() bool {
 
 type JoinRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Topic string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Group string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	// Where the group begins, if this makes it. Nothing set means earliest.
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Consumer group name.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// Start position if the join creates the group. The default is earliest.
 	Start *StartPosition `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
-	// The reader's own name, for people. Joining under the name of a member takes its place at once: for a reader that was started again. Two readers of one
-	// name end each other.
+	// Optional static member name. A join immediately replaces the member with the same name, so
+	// running consumers need distinct names.
 	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
-	// After so long without a call a member is taken for dead. 1000 to 600000; 0 means 30000.
+	// Session timeout: a member without a heartbeat for this long is removed. 1000 to 600000; 0 means
+	// 30000.
 	SessionMs     int32 `protobuf:"varint,5,opt,name=session_ms,json=sessionMs,proto3" json:"session_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -526,12 +543,15 @@ func (x *JoinRequest) GetSessionMs() int32 {
 }
 
 type JoinResponse struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Member string                 `protobuf:"bytes,1,opt,name=member,proto3" json:"member,omitempty"`
-	// Where the member begins.
-	Cursor        string      `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	Assignment    *Assignment `protobuf:"bytes,3,opt,name=assignment,proto3" json:"assignment,omitempty"`
-	AliveMs       int32       `protobuf:"varint,4,opt,name=alive_ms,json=aliveMs,proto3" json:"alive_ms,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Member ID for later calls.
+	Member string `protobuf:"bytes,1,opt,name=member,proto3" json:"member,omitempty"`
+	// Cursor for the first Poll.
+	Cursor string `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// The member's current assignment.
+	Assignment *Assignment `protobuf:"bytes,3,opt,name=assignment,proto3" json:"assignment,omitempty"`
+	// Lease on the member's ranges, as in PollResponse.
+	AliveMs       int32 `protobuf:"varint,4,opt,name=alive_ms,json=aliveMs,proto3" json:"alive_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -595,10 +615,13 @@ func (x *JoinResponse) GetAliveMs() int32 {
 }
 
 type HeartbeatRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Topic         string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Group         string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	Member        string                 `protobuf:"bytes,3,opt,name=member,proto3" json:"member,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Consumer group name.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// Member ID from Join or Poll.
+	Member        string `protobuf:"bytes,3,opt,name=member,proto3" json:"member,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -655,9 +678,11 @@ func (x *HeartbeatRequest) GetMember() string {
 }
 
 type HeartbeatResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Assignment    *Assignment            `protobuf:"bytes,1,opt,name=assignment,proto3" json:"assignment,omitempty"`
-	AliveMs       int32                  `protobuf:"varint,2,opt,name=alive_ms,json=aliveMs,proto3" json:"alive_ms,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The member's current assignment.
+	Assignment *Assignment `protobuf:"bytes,1,opt,name=assignment,proto3" json:"assignment,omitempty"`
+	// Lease on the member's ranges, as in PollResponse.
+	AliveMs       int32 `protobuf:"varint,2,opt,name=alive_ms,json=aliveMs,proto3" json:"alive_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -707,16 +732,20 @@ func (x *HeartbeatResponse) GetAliveMs() int32 {
 }
 
 type CommitRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Topic  string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Group  string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	Member string                 `protobuf:"bytes,3,opt,name=member,proto3" json:"member,omitempty"`
-	Cursor string                 `protobuf:"bytes,4,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	// The processed records of the page after the cursor.
-	// An offset beyond the end of its range fails with BEYOND_END.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Consumer group name.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// Member ID from Join or Poll.
+	Member string `protobuf:"bytes,3,opt,name=member,proto3" json:"member,omitempty"`
+	// Cursor of the last completely processed page.
+	Cursor string `protobuf:"bytes,4,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// The processed records of the page after the cursor. An offset beyond the end of its range fails
+	// with BEYOND_END.
 	Delivered []*Delivered `protobuf:"bytes,5,rep,name=delivered,proto3" json:"delivered,omitempty"`
-	// Optional: the cursor returned with the page that `delivered` refers to. With it, the broker can check the
-	// offsets without asking each range's primary.
+	// Optional: the cursor returned with the page that `delivered` refers to. With it, the broker can
+	// check the offsets without asking each range's primary.
 	Fetched       string `protobuf:"bytes,6,opt,name=fetched,proto3" json:"fetched,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -795,9 +824,11 @@ func (x *CommitRequest) GetFetched() string {
 }
 
 type CommitResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Assignment    *Assignment            `protobuf:"bytes,1,opt,name=assignment,proto3" json:"assignment,omitempty"`
-	AliveMs       int32                  `protobuf:"varint,2,opt,name=alive_ms,json=aliveMs,proto3" json:"alive_ms,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The member's current assignment.
+	Assignment *Assignment `protobuf:"bytes,1,opt,name=assignment,proto3" json:"assignment,omitempty"`
+	// Lease on the member's ranges, as in PollResponse.
+	AliveMs       int32 `protobuf:"varint,2,opt,name=alive_ms,json=aliveMs,proto3" json:"alive_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -847,12 +878,16 @@ func (x *CommitResponse) GetAliveMs() int32 {
 }
 
 type LeaveRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Topic  string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Group  string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	Member string                 `protobuf:"bytes,3,opt,name=member,proto3" json:"member,omitempty"`
-	// Up to where records are worked off. Empty: as was said last.
-	Cursor    string       `protobuf:"bytes,4,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Consumer group name.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// Member ID from Join or Poll.
+	Member string `protobuf:"bytes,3,opt,name=member,proto3" json:"member,omitempty"`
+	// Cursor to commit before leaving; empty keeps the last commit.
+	Cursor string `protobuf:"bytes,4,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// The processed records of the page after `cursor`.
 	Delivered []*Delivered `protobuf:"bytes,5,rep,name=delivered,proto3" json:"delivered,omitempty"`
 	// The cursor of the page that `delivered` refers to, as in CommitRequest.
 	Fetched       string `protobuf:"bytes,6,opt,name=fetched,proto3" json:"fetched,omitempty"`
@@ -969,10 +1004,13 @@ func (*LeaveResponse) Descriptor() ([]byte, []int) {
 }
 
 type GetAssignmentRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Topic         string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Group         string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	Member        string                 `protobuf:"bytes,3,opt,name=member,proto3" json:"member,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Consumer group name.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// Member ID from Join or Poll.
+	Member        string `protobuf:"bytes,3,opt,name=member,proto3" json:"member,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1029,8 +1067,9 @@ func (x *GetAssignmentRequest) GetMember() string {
 }
 
 type GetAssignmentResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Assignment    *Assignment            `protobuf:"bytes,1,opt,name=assignment,proto3" json:"assignment,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The member's current assignment.
+	Assignment    *Assignment `protobuf:"bytes,1,opt,name=assignment,proto3" json:"assignment,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1073,9 +1112,11 @@ func (x *GetAssignmentResponse) GetAssignment() *Assignment {
 }
 
 type ReconcileRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Topic         string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Group         string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Consumer group name.
+	Group         string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1125,8 +1166,9 @@ func (x *ReconcileRequest) GetGroup() string {
 }
 
 type ReconcileResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Generation    uint64                 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Increases with every rebalance of the group.
+	Generation    uint64 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1169,10 +1211,13 @@ func (x *ReconcileResponse) GetGeneration() uint64 {
 }
 
 type ListGroupsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Topic         string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Prefix        string                 `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	Page          *PageRequest           `protobuf:"bytes,3,opt,name=page,proto3" json:"page,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// List only names with this prefix.
+	Prefix string `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// Pagination; the default is the first 100 entries.
+	Page          *PageRequest `protobuf:"bytes,3,opt,name=page,proto3" json:"page,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1229,9 +1274,10 @@ func (x *ListGroupsRequest) GetPage() *PageRequest {
 }
 
 type ListGroupsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Groups        []*GroupSummary        `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
-	NextPageToken string                 `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Groups []*GroupSummary        `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
+	// Token for the next page; empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1281,10 +1327,11 @@ func (x *ListGroupsResponse) GetNextPageToken() string {
 }
 
 type GroupSummary struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Name    string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Members int32                  `protobuf:"varint,2,opt,name=members,proto3" json:"members,omitempty"`
-	// When it has worked something off last; unset: never.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Number of members.
+	Members int32 `protobuf:"varint,2,opt,name=members,proto3" json:"members,omitempty"`
+	// Time of the last commit, if any.
 	CommitTime    *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=commit_time,json=commitTime,proto3" json:"commit_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1342,9 +1389,11 @@ func (x *GroupSummary) GetCommitTime() *timestamppb.Timestamp {
 }
 
 type DescribeGroupRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Topic         string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Group         string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Consumer group name.
+	Group         string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1394,23 +1443,29 @@ func (x *DescribeGroupRequest) GetGroup() string {
 }
 
 type DescribeGroupResponse struct {
-	state      protoimpl.MessageState `protogen:"open.v1"`
-	Topic      string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Group      string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	Generation uint64                 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
-	Version    uint64                 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Consumer group name.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// Increases with every rebalance of the group.
+	Generation uint64 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
+	// Increases with every change to the group.
+	Version uint64 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"`
+	// Time of the last commit, if any.
 	CommitTime *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=commit_time,json=commitTime,proto3" json:"commit_time,omitempty"`
 	Members    []*GroupMemberInfo     `protobuf:"bytes,6,rep,name=members,proto3" json:"members,omitempty"`
-	Positions  []*GroupPositionInfo   `protobuf:"bytes,7,rep,name=positions,proto3" json:"positions,omitempty"`
-	// Records that the group has not worked off, those of ranges that it has not come to included. It counts offsets, of which brokers take some for notes of their own, so it may
-	// be a little high; 0 is exact. Unset: some range does not answer.
+	// Committed position in each range.
+	Positions []*GroupPositionInfo `protobuf:"bytes,7,rep,name=positions,proto3" json:"positions,omitempty"`
+	// Records after the committed position, including those in ranges that the group has not reached.
+	// It counts offsets, so it can be slightly high; 0 is exact. Unset if a range is unreachable.
 	Lag *uint64 `protobuf:"varint,8,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
-	// For how long the oldest of them is there.
+	// Age of the oldest uncommitted record.
 	LagMs *int64 `protobuf:"varint,9,opt,name=lag_ms,json=lagMs,proto3,oneof" json:"lag_ms,omitempty"`
-	// Where the group is, as a cursor of the topic.
+	// The committed position, as a cursor of the topic.
 	Cursor string `protobuf:"bytes,10,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	// Records that retention deleted before the group committed them, counted in offsets. They are not part of `lag`.
-	// The count returns to 0 when the group commits past the gap.
+	// Records that retention deleted before the group committed them, counted in offsets. They are
+	// not part of `lag`. The count returns to 0 when the group commits past the gap.
 	Expired       uint64 `protobuf:"varint,11,opt,name=expired,proto3" json:"expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1524,14 +1579,17 @@ func (x *DescribeGroupResponse) GetExpired() uint64 {
 }
 
 type GroupMemberInfo struct {
-	state     protoimpl.MessageState `protogen:"open.v1"`
-	Member    string                 `protobuf:"bytes,1,opt,name=member,proto3" json:"member,omitempty"`
-	Name      string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	SessionMs int32                  `protobuf:"varint,3,opt,name=session_ms,json=sessionMs,proto3" json:"session_ms,omitempty"`
-	// That it reads or is to read.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Member ID from Join or Poll.
+	Member string `protobuf:"bytes,1,opt,name=member,proto3" json:"member,omitempty"`
+	// The name given when joining.
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// Session timeout.
+	SessionMs int32 `protobuf:"varint,3,opt,name=session_ms,json=sessionMs,proto3" json:"session_ms,omitempty"`
+	// Number of ranges that the member owns or is waiting for.
 	Ranges int32 `protobuf:"varint,4,opt,name=ranges,proto3" json:"ranges,omitempty"`
-	// How long the member has committed nothing while records were waiting in its ranges. This is a lower bound:
-	// the responding broker counts from its own start at the earliest.
+	// How long the member has committed nothing while records were waiting in its ranges. This is a
+	// lower bound: the responding broker counts from its own start at the earliest.
 	StalledMs     int64 `protobuf:"varint,5,opt,name=stalled_ms,json=stalledMs,proto3" json:"stalled_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1603,15 +1661,18 @@ func (x *GroupMemberInfo) GetStalledMs() int64 {
 }
 
 type GroupPositionInfo struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Range  string                 `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
-	Slice  *KeySlice              `protobuf:"bytes,2,opt,name=slice,proto3" json:"slice,omitempty"`
-	Offset uint64                 `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`
-	// Empty: nobody's.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Range ID.
+	Range string `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
+	// The part of the keyspace that this entry covers.
+	Slice *KeySlice `protobuf:"bytes,2,opt,name=slice,proto3" json:"slice,omitempty"`
+	// Committed position: the next offset to process.
+	Offset uint64 `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`
+	// ID of the owner; empty if unassigned.
 	Member string `protobuf:"bytes,4,opt,name=member,proto3" json:"member,omitempty"`
-	// Who gets it next; empty: nobody.
+	// ID of the next owner during a rebalance.
 	NextMember string `protobuf:"bytes,5,opt,name=next_member,json=nextMember,proto3" json:"next_member,omitempty"`
-	// Records of this range that are not worked off. Unset: it does not answer.
+	// Records in this range after the committed position; unset if the range is unreachable.
 	Lag *uint64 `protobuf:"varint,6,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
 	// Records of this range that retention deleted before the group committed them.
 	Expired       uint64 `protobuf:"varint,7,opt,name=expired,proto3" json:"expired,omitempty"`
@@ -1700,16 +1761,19 @@ func (x *GroupPositionInfo) GetExpired() uint64 {
 
 type ResetGroupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Topic string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Group string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Consumer group name.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// Types that are valid to be assigned to To:
 	//
 	//	*ResetGroupRequest_Start
 	//	*ResetGroupRequest_Cursor
 	To isResetGroupRequest_To `protobuf_oneof:"to"`
-	// End the members that the group has. Without it a group with members is refused.
+	// Evict active members instead of failing with GROUP_HAS_MEMBERS. The Go client and the CLI
+	// rejoin at the new position.
 	Force bool `protobuf:"varint,5,opt,name=force,proto3" json:"force,omitempty"`
-	// Tell what it would come to, and change nothing.
+	// Report the result without changing the group.
 	DryRun        bool `protobuf:"varint,6,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1803,11 +1867,12 @@ type isResetGroupRequest_To interface {
 }
 
 type ResetGroupRequest_Start struct {
+	// Reset to the earliest or latest record, or to a time.
 	Start *StartPosition `protobuf:"bytes,3,opt,name=start,proto3,oneof"`
 }
 
 type ResetGroupRequest_Cursor struct {
-	// Of this topic.
+	// Reset to a cursor of this topic.
 	Cursor string `protobuf:"bytes,4,opt,name=cursor,proto3,oneof"`
 }
 
@@ -1817,9 +1882,9 @@ func (*ResetGroupRequest_Cursor) isResetGroupRequest_To() {}
 
 type ResetGroupResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Where the group is, as a cursor of the topic.
+	// The new position, as a cursor of the topic.
 	Cursor string `protobuf:"bytes,1,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	// Records behind that place; unset: some range does not answer.
+	// Records after the new position; unset if a range is unreachable.
 	Lag *uint64 `protobuf:"varint,2,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
 	// Records after the new position that retention has already deleted.
 	Expired       uint64 `protobuf:"varint,3,opt,name=expired,proto3" json:"expired,omitempty"`
@@ -1880,9 +1945,11 @@ func (x *ResetGroupResponse) GetExpired() uint64 {
 
 type DeleteGroupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Topic string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Group string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	// Also if it has members.
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Consumer group name.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// Delete the group even if it has members.
 	Force         bool `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -24,13 +24,15 @@ const (
 
 type ProduceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Topic string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Records, for curl and browsers. The server builds the batches. Either records or batches.
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Records for the broker to batch. Retries are not deduplicated. Set either `records` or
+	// `batches`.
 	Records []*Record `protobuf:"bytes,2,rep,name=records,proto3" json:"records,omitempty"`
-	// Whole batches in Malachi's batch format, for SDKs.
+	// Encoded batches in Malachi's batch format, for SDKs.
 	Batches [][]byte `protobuf:"bytes,3,rep,name=batches,proto3" json:"batches,omitempty"`
-	// Succeed if any record is stored, and do not wait for blocked ranges. The caller must then check the `error` of
-	// every result. Requests with `batches` always behave this way.
+	// Succeed if any record is stored, and do not wait for blocked ranges. The caller must then check
+	// the `error` of every result. Requests with `batches` always behave this way.
 	AllowPartial  bool `protobuf:"varint,4,opt,name=allow_partial,json=allowPartial,proto3" json:"allow_partial,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -96,8 +98,8 @@ func (x *ProduceRequest) GetAllowPartial() bool {
 
 type ProduceResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One result per batch of the request, in order; for records one result per run of records that went to one range, in the order
-	// of each run's first record.
+	// For `batches`: one result per batch, in order. For `records`: one result per set of records
+	// that went to the same range, ordered by first record.
 	Results       []*ProduceResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -142,24 +144,25 @@ func (x *ProduceResponse) GetResults() []*ProduceResult {
 
 type ProduceResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Records of the request that this result speaks for.
+	// Number of records that this result covers.
 	RecordCount int32 `protobuf:"varint,1,opt,name=record_count,json=recordCount,proto3" json:"record_count,omitempty"`
 	// Index in the request of the first record (records) or of the batch (batches).
 	Index int32 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
-	// Indexes of all records of the run, when the request carried records.
+	// For `records`: the request indexes of all records that this result covers.
 	RecordIndexes []int32 `protobuf:"varint,3,rep,packed,name=record_indexes,json=recordIndexes,proto3" json:"record_indexes,omitempty"`
-	// Set if the append failed. The other results stand.
+	// Set if the append failed. Other results are not affected.
 	Error *ProduceError `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
 	// The append time given by the primary.
 	AppendTime *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=append_time,json=appendTime,proto3" json:"append_time,omitempty"`
-	// This was a resend of what is in the log already.
+	// The batch was a retry, and was already stored.
 	Duplicate bool `protobuf:"varint,6,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
-	// Base URL of the broker that serves this range, if that is another one than was asked: going there saves a hop. Advisory.
+	// Routing hint: base URL of the range's primary, if it is another broker.
 	Server string `protobuf:"bytes,7,opt,name=server,proto3" json:"server,omitempty"`
-	// Set if the batch, or the run, was cut over several ranges and not all of it was written: what became of each part. `error` speaks for the
-	// whole then. Send again only what was not written.
+	// The outcome per range, if the records spanned several ranges and not all were stored. `error`
+	// is then set too. Retry only the failed parts.
 	Parts []*ProducePart `protobuf:"bytes,8,rep,name=parts,proto3" json:"parts,omitempty"`
-	// Over how many ranges the batch was cut; 0 if it lies in one. An SDK that sends narrower batches instead saves brokers the work. Advisory.
+	// Number of ranges that the batch spanned, or 0 for one. An SDK can use it as a hint to send
+	// narrower batches.
 	Ranges        int32 `protobuf:"varint,9,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -258,12 +261,12 @@ func (x *ProduceResult) GetRanges() int32 {
 	return 0
 }
 
-// What became of the records that one range got of a batch.
+// The outcome for the part of a batch that belongs to one range.
 type ProducePart struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Places of the records: in the batch, or in the request if it carried records.
+	// Indexes of the records in the batch, or in the request for `records`.
 	RecordIndexes []int32 `protobuf:"varint,1,rep,packed,name=record_indexes,json=recordIndexes,proto3" json:"record_indexes,omitempty"`
-	// Unset if they are written.
+	// Unset if the records are stored.
 	Error *ProduceError `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
 	// The append time given by the primary.
 	AppendTime    *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=append_time,json=appendTime,proto3" json:"append_time,omitempty"`
@@ -384,8 +387,9 @@ func (x *ProduceError) GetDetail() *ErrorDetail {
 }
 
 type GetRoutesRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Topic         string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic         string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -429,13 +433,13 @@ func (x *GetRoutesRequest) GetTopic() string {
 
 type GetRoutesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Random and new at every creation of the topic.
+	// Unique ID of the topic. It changes if the topic is deleted and created again.
 	TopicUid string `protobuf:"bytes,1,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
-	// Slices of the active ranges, in keyspace order; together they are the whole keyspace.
+	// Slices of the active ranges, in order. Together they cover the keyspace.
 	Routes []*Route `protobuf:"bytes,2,rep,name=routes,proto3" json:"routes,omitempty"`
-	// Rises with every change of the topic.
+	// Increases with every change to the topic.
 	MetaVersion uint64 `protobuf:"varint,3,opt,name=meta_version,json=metaVersion,proto3" json:"meta_version,omitempty"`
-	// Base URLs of the brokers, the one that was asked included: each of them serves every topic. Those that seem to be away come last.
+	// Base URLs of all brokers, with those that appear offline last. Every broker serves every topic.
 	Servers       []string `protobuf:"bytes,4,rep,name=servers,proto3" json:"servers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -500,8 +504,9 @@ func (x *GetRoutesResponse) GetServers() []string {
 }
 
 type Route struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Slice         *KeySlice              `protobuf:"bytes,1,opt,name=slice,proto3" json:"slice,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The part of the keyspace that this entry covers.
+	Slice         *KeySlice `protobuf:"bytes,1,opt,name=slice,proto3" json:"slice,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -543,11 +548,13 @@ func (x *Route) GetSlice() *KeySlice {
 	return nil
 }
 
-// Positions (xxhash64 of the key) whose top `depth` bits equal `prefix`.
+// A part of the keyspace: the keys whose xxhash64 starts with a bit prefix.
 type KeySlice struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Prefix        uint32                 `protobuf:"varint,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	Depth         uint32                 `protobuf:"varint,2,opt,name=depth,proto3" json:"depth,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Value of the top `depth` bits of the hash.
+	Prefix uint32 `protobuf:"varint,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// Length of the prefix in bits; 0 covers all keys.
+	Depth         uint32 `protobuf:"varint,2,opt,name=depth,proto3" json:"depth,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -22,14 +22,15 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Where the object of a segment lies in a bucket.
+// The location of an uploaded segment.
 type StoredObject struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// URL of the bucket, and the object's name in it.
+	// Bucket URL.
 	Bucket string `protobuf:"bytes,1,opt,name=bucket,proto3" json:"bucket,omitempty"`
-	Key    string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Bytes  uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// It lies under another cluster's name: it was restored and not adopted yet.
+	// Object key.
+	Key   string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	Bytes uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// The object belongs to the source of a restore and has not been adopted yet.
 	Foreign       bool `protobuf:"varint,4,opt,name=foreign,proto3" json:"foreign,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -131,20 +132,24 @@ func (*GetTieringStatusRequest) Descriptor() ([]byte, []int) {
 
 type GetTieringStatusResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Nothing is uploaded, evicted or expired until it is resumed.
+	// Whether uploads, eviction and retention are paused.
 	Paused bool `protobuf:"varint,1,opt,name=paused,proto3" json:"paused,omitempty"`
-	// Why this broker would not expire or delete anything now; empty: nothing speaks against it.
+	// Why the responding broker distrusts its clock and has suspended deletions; empty if it has not.
 	Clock string `protobuf:"bytes,2,opt,name=clock,proto3" json:"clock,omitempty"`
-	// Closed segments that are to go to a bucket and are in none yet, and their bytes.
+	// Number of sealed segments waiting for upload.
 	WaitingSegments uint64 `protobuf:"varint,3,opt,name=waiting_segments,json=waitingSegments,proto3" json:"waiting_segments,omitempty"`
-	WaitingBytes    uint64 `protobuf:"varint,4,opt,name=waiting_bytes,json=waitingBytes,proto3" json:"waiting_bytes,omitempty"`
-	// Age of the oldest acknowledged byte that should be in a bucket and is not: what a loss of all disks could reach back to.
-	OldestWaiting  *durationpb.Duration `protobuf:"bytes,5,opt,name=oldest_waiting,json=oldestWaiting,proto3" json:"oldest_waiting,omitempty"`
-	StoredSegments uint64               `protobuf:"varint,6,opt,name=stored_segments,json=storedSegments,proto3" json:"stored_segments,omitempty"`
-	StoredBytes    uint64               `protobuf:"varint,7,opt,name=stored_bytes,json=storedBytes,proto3" json:"stored_bytes,omitempty"`
-	// Buckets as the broker that answers sees them.
+	// Total size of the segments waiting for upload.
+	WaitingBytes uint64 `protobuf:"varint,4,opt,name=waiting_bytes,json=waitingBytes,proto3" json:"waiting_bytes,omitempty"`
+	// Age of the oldest acknowledged record that is not uploaded yet: the current RPO.
+	OldestWaiting *durationpb.Duration `protobuf:"bytes,5,opt,name=oldest_waiting,json=oldestWaiting,proto3" json:"oldest_waiting,omitempty"`
+	// Number of uploaded segments.
+	StoredSegments uint64 `protobuf:"varint,6,opt,name=stored_segments,json=storedSegments,proto3" json:"stored_segments,omitempty"`
+	// Total size of the uploaded segments.
+	StoredBytes uint64 `protobuf:"varint,7,opt,name=stored_bytes,json=storedBytes,proto3" json:"stored_bytes,omitempty"`
+	// Bucket health as seen by the responding broker.
 	Buckets []*BucketStatus `protobuf:"bytes,8,rep,name=buckets,proto3" json:"buckets,omitempty"`
-	// Objects that the broker that answers did not find when it last looked for each. Those that have copies are uploaded anew.
+	// Objects that the responding broker's last check did not find. Those with a local copy are
+	// uploaded again.
 	MissingObjects uint64 `protobuf:"varint,9,opt,name=missing_objects,json=missingObjects,proto3" json:"missing_objects,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -246,13 +251,13 @@ func (x *GetTieringStatusResponse) GetMissingObjects() uint64 {
 type BucketStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Url   string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
-	// Why the last upload failed, if none has worked since.
+	// Error of the last upload; empty if it succeeded.
 	Failing string `protobuf:"bytes,2,opt,name=failing,proto3" json:"failing,omitempty"`
-	// Bytes that this broker has read from the bucket for readers since its start.
+	// Bytes that this broker has read from the bucket for consumers since it started.
 	BytesRead uint64 `protobuf:"varint,3,opt,name=bytes_read,json=bytesRead,proto3" json:"bytes_read,omitempty"`
-	// What the bucket was found not to do as it should when the broker tried it out. `malachi doctor bucket` tells more.
+	// Problem found by the broker's check of the bucket. Run `malachi doctor bucket` for details.
 	Fault string `protobuf:"bytes,4,opt,name=fault,proto3" json:"fault,omitempty"`
-	// Why the last read for a reader failed, if none has worked since.
+	// Error of the last read for a consumer; empty if it succeeded.
 	ReadFault     string `protobuf:"bytes,5,opt,name=read_fault,json=readFault,proto3" json:"read_fault,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -405,7 +410,7 @@ func (*SetTieringPausedResponse) Descriptor() ([]byte, []int) {
 
 type ReclaimBucketRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty: the one of the broker that answers.
+	// Bucket URL; empty uses the responding broker's `bucket` setting.
 	Url           string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -486,11 +491,14 @@ func (*ReclaimBucketResponse) Descriptor() ([]byte, []int) {
 
 type MoveBucketRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	From  string                 `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
-	To    string                 `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"`
-	// Only look what is there.
+	// Old bucket URL.
+	From string `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
+	// New bucket URL.
+	To string `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"`
+	// Check the objects without recording the move.
 	DryRun bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	// Move it though something is missing. Of that, segments with copies are uploaded again, and the others cannot be read.
+	// Move even if objects are missing. Those with a local copy are uploaded again; the others become
+	// unreadable.
 	WithoutMissing bool `protobuf:"varint,4,opt,name=without_missing,json=withoutMissing,proto3" json:"without_missing,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -556,12 +564,14 @@ func (x *MoveBucketRequest) GetWithoutMissing() bool {
 
 type MoveBucketResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What is on record in the old place.
+	// Number of segments that the metadata places in the old bucket.
 	Segments uint64 `protobuf:"varint,1,opt,name=segments,proto3" json:"segments,omitempty"`
-	Bytes    uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// What of it is not in the new one, or has another size there.
-	Missing       *ObjectSum `protobuf:"bytes,3,opt,name=missing,proto3" json:"missing,omitempty"`
-	Moved         bool       `protobuf:"varint,4,opt,name=moved,proto3" json:"moved,omitempty"`
+	// Total size of the segments in the old bucket.
+	Bytes uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// Objects that are absent from the new bucket or have the wrong size.
+	Missing *ObjectSum `protobuf:"bytes,3,opt,name=missing,proto3" json:"missing,omitempty"`
+	// Whether the move was recorded.
+	Moved         bool `protobuf:"varint,4,opt,name=moved,proto3" json:"moved,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -626,9 +636,11 @@ func (x *MoveBucketResponse) GetMoved() bool {
 
 type FlushTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Topic string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Only what lies before this cursor has to be there. Empty: all that was acknowledged before the call. A call that ends early, with UNAVAILABLE, names it in the error's
-	// metadata as "cursor": who repeats the call with it does not wait for what was written meanwhile.
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Flush only up to this cursor; empty flushes everything acknowledged before the call. An
+	// unfinished call fails with UNAVAILABLE and "cursor" in the error's metadata. Retry with it to
+	// avoid waiting for newer records.
 	Cursor        string `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -716,7 +728,7 @@ func (*FlushTopicResponse) Descriptor() ([]byte, []int) {
 
 type SweepBucketsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Delete nothing, only tell.
+	// Report without deleting.
 	DryRun        bool `protobuf:"varint,1,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -804,20 +816,22 @@ func (x *SweepBucketsResponse) GetBuckets() []*BucketSweep {
 }
 
 type BucketSweep struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Bucket string                 `protobuf:"bytes,1,opt,name=bucket,proto3" json:"bucket,omitempty"`
-	Live   *ObjectSum             `protobuf:"bytes,2,opt,name=live,proto3" json:"live,omitempty"`
-	// Deleted, or in a dry run: would be.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Bucket URL.
+	Bucket string `protobuf:"bytes,1,opt,name=bucket,proto3" json:"bucket,omitempty"`
+	// Objects in use.
+	Live *ObjectSum `protobuf:"bytes,2,opt,name=live,proto3" json:"live,omitempty"`
+	// Objects that were deleted, or would be in a dry run.
 	Removed *ObjectSum `protobuf:"bytes,3,opt,name=removed,proto3" json:"removed,omitempty"`
-	// Condemned by a recorded fact, and within the grace.
+	// Objects marked for deletion whose grace period has not ended.
 	Waiting *ObjectSum `protobuf:"bytes,4,opt,name=waiting,proto3" json:"waiting,omitempty"`
-	// Of which no record speaks. They stay: look at them.
+	// Objects that the metadata does not mention. They are never deleted automatically.
 	Unknown *ObjectSum `protobuf:"bytes,5,opt,name=unknown,proto3" json:"unknown,omitempty"`
-	// Names that are none of this cluster's.
+	// Objects whose keys do not follow this cluster's naming scheme.
 	Strange *ObjectSum `protobuf:"bytes,6,opt,name=strange,proto3" json:"strange,omitempty"`
-	// Should be gone and are not.
+	// Objects that could not be deleted.
 	Failed *ObjectSum `protobuf:"bytes,7,opt,name=failed,proto3" json:"failed,omitempty"`
-	// Why it was not looked through, or not whole.
+	// Why the sweep of this bucket was skipped or incomplete.
 	Fault         string `protobuf:"bytes,8,opt,name=fault,proto3" json:"fault,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -913,7 +927,7 @@ type ObjectSum struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Count uint64                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
 	Bytes uint64                 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// The first hundred.
+	// The first 100 objects.
 	Objects       []*ObjectNote `protobuf:"bytes,3,rep,name=objects,proto3" json:"objects,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -971,10 +985,11 @@ func (x *ObjectSum) GetObjects() []*ObjectNote {
 }
 
 type ObjectNote struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Bytes         uint64                 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	Why           string                 `protobuf:"bytes,3,opt,name=why,proto3" json:"why,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Bytes uint64                 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// Why the object is in this category.
+	Why           string `protobuf:"bytes,3,opt,name=why,proto3" json:"why,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1032,17 +1047,18 @@ func (x *ObjectNote) GetWhy() string {
 
 type PlanRestoreRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// URL of the bucket. Nothing is written to it, ever.
+	// URL of the source bucket, which is only read.
 	From string `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
-	// Id of the cluster to restore; empty: the only other one that has something there.
+	// ID of the source cluster. Optional if the bucket holds only one other cluster.
 	Cluster string `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
-	// Policies are not to be restored: topics are kept by those that are here.
+	// Plan with this cluster's policies instead of restoring the source's.
 	WithoutPolicies bool `protobuf:"varint,3,opt,name=without_policies,json=withoutPolicies,proto3" json:"without_policies,omitempty"`
-	// Only the topic of this name; empty: all.
+	// Plan only this topic; empty plans all.
 	Topic string `protobuf:"bytes,4,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Plan as if nothing were in other buckets that do not answer. Else topics with segments there are not restorable now.
+	// Treat segments in other, unreachable buckets as holes. Otherwise their topics are not
+	// restorable.
 	WithoutUnreachable bool `protobuf:"varint,5,opt,name=without_unreachable,json=withoutUnreachable,proto3" json:"without_unreachable,omitempty"`
-	// Of the topics; unset: all of them. The policies come with each page.
+	// Pagination of the topics; unset returns all. The policies are on every page.
 	Page          *PageRequest `protobuf:"bytes,6,opt,name=page,proto3" json:"page,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1121,12 +1137,14 @@ func (x *PlanRestoreRequest) GetPage() *PageRequest {
 }
 
 type PlanRestoreResponse struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Cluster string                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
-	Topics  []*RestorableTopic     `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
-	// Policies that come back with RestorePolicies.
-	Policies      []string `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"`
-	NextPageToken string   `protobuf:"bytes,4,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// ID of the source cluster.
+	Cluster string             `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	Topics  []*RestorableTopic `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
+	// Names of the policies that RestorePolicies would restore.
+	Policies []string `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"`
+	// Token for the next page; empty on the last page.
+	NextPageToken string `protobuf:"bytes,4,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1191,21 +1209,25 @@ func (x *PlanRestoreResponse) GetNextPageToken() string {
 
 type RestorableTopic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Uid   string                 `protobuf:"bytes,1,opt,name=uid,proto3" json:"uid,omitempty"`
-	Name  string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// Set if nothing of it can come back: why.
-	NotRestorable string         `protobuf:"bytes,3,opt,name=not_restorable,json=notRestorable,proto3" json:"not_restorable,omitempty"`
-	Segments      uint64         `protobuf:"varint,4,opt,name=segments,proto3" json:"segments,omitempty"`
-	Records       uint64         `protobuf:"varint,5,opt,name=records,proto3" json:"records,omitempty"`
-	Bytes         uint64         `protobuf:"varint,6,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	Holes         []*RestoreHole `protobuf:"bytes,7,rep,name=holes,proto3" json:"holes,omitempty"`
-	// It was deleted there, and so stays deleted.
+	// Topic UID to pass to RestoreTopic.
+	Uid  string `protobuf:"bytes,1,opt,name=uid,proto3" json:"uid,omitempty"`
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// Why the topic cannot be restored; empty if it can.
+	NotRestorable string `protobuf:"bytes,3,opt,name=not_restorable,json=notRestorable,proto3" json:"not_restorable,omitempty"`
+	// Number of restorable segments.
+	Segments uint64 `protobuf:"varint,4,opt,name=segments,proto3" json:"segments,omitempty"`
+	// Number of restorable offsets, which can slightly exceed the number of records.
+	Records uint64 `protobuf:"varint,5,opt,name=records,proto3" json:"records,omitempty"`
+	Bytes   uint64 `protobuf:"varint,6,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// Offsets that cannot be restored.
+	Holes []*RestoreHole `protobuf:"bytes,7,rep,name=holes,proto3" json:"holes,omitempty"`
+	// The topic was deleted in the source cluster, and is not restored.
 	Deleted bool `protobuf:"varint,8,opt,name=deleted,proto3" json:"deleted,omitempty"`
-	// What else there is to know before it is restored, such as that its newest manifest is damaged.
+	// Human-readable warning, such as that the newest manifest is corrupt.
 	Note string `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`
-	// How long it is kept by its policy, which counts from the restore. In words.
+	// Human-readable retention of the topic, counted from the restore.
 	Kept string `protobuf:"bytes,10,opt,name=kept,proto3" json:"kept,omitempty"`
-	// Consumer groups that come back with it, where they were. Who had read what does not come back is told that it is lost.
+	// Number of consumer groups to restore. A group that is past the restored end gets a LOST gap.
 	Groups        uint64 `protobuf:"varint,11,opt,name=groups,proto3" json:"groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1320,10 +1342,13 @@ func (x *RestorableTopic) GetGroups() uint64 {
 
 type RestoreHole struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Range string                 `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
-	From  uint64                 `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
-	// First offset behind the hole.
-	To            uint64 `protobuf:"varint,3,opt,name=to,proto3" json:"to,omitempty"`
+	// Range ID.
+	Range string `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
+	// First missing offset.
+	From uint64 `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
+	// First offset after the hole.
+	To uint64 `protobuf:"varint,3,opt,name=to,proto3" json:"to,omitempty"`
+	// Why the offsets are missing.
 	Why           string `protobuf:"bytes,4,opt,name=why,proto3" json:"why,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1388,9 +1413,11 @@ func (x *RestoreHole) GetWhy() string {
 }
 
 type RestorePoliciesRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	From          string                 `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
-	Cluster       string                 `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// URL of the source bucket.
+	From string `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
+	// ID of the source cluster.
+	Cluster       string `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1441,10 +1468,11 @@ func (x *RestorePoliciesRequest) GetCluster() string {
 
 type RestorePoliciesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Created here. Those whose names were taken are left as they are.
+	// Names of the policies that were created.
 	Created []string `protobuf:"bytes,1,rep,name=created,proto3" json:"created,omitempty"`
-	Kept    []string `protobuf:"bytes,2,rep,name=kept,proto3" json:"kept,omitempty"`
-	// Could not be created here, and why.
+	// Names of the policies that already existed and were not changed.
+	Kept []string `protobuf:"bytes,2,rep,name=kept,proto3" json:"kept,omitempty"`
+	// Policies that could not be created.
 	Failed        []*PolicyFault `protobuf:"bytes,3,rep,name=failed,proto3" json:"failed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1502,9 +1530,10 @@ func (x *RestorePoliciesResponse) GetFailed() []*PolicyFault {
 }
 
 type PolicyFault struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Why           string                 `protobuf:"bytes,2,opt,name=why,proto3" json:"why,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Why the policy could not be created.
+	Why           string `protobuf:"bytes,2,opt,name=why,proto3" json:"why,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1554,13 +1583,16 @@ func (x *PolicyFault) GetWhy() string {
 }
 
 type RestoreTopicRequest struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	From    string                 `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
-	Cluster string                 `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
-	Uid     string                 `protobuf:"bytes,3,opt,name=uid,proto3" json:"uid,omitempty"`
-	// Another name for it: it comes back as another topic, and its objects are copied before this returns.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// URL of the source bucket.
+	From string `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
+	// ID of the source cluster.
+	Cluster string `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	// Topic UID from PlanRestore.
+	Uid string `protobuf:"bytes,3,opt,name=uid,proto3" json:"uid,omitempty"`
+	// Restore as a new topic with this name. Its objects are copied before the call returns.
 	As string `protobuf:"bytes,4,opt,name=as,proto3" json:"as,omitempty"`
-	// What lies in other buckets that do not answer stays away for good, as holes. Else that fails.
+	// Permanently record segments in other, unreachable buckets as holes, instead of failing.
 	WithoutUnreachable bool `protobuf:"varint,5,opt,name=without_unreachable,json=withoutUnreachable,proto3" json:"without_unreachable,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
@@ -1676,8 +1708,9 @@ func (x *RestoreTopicResponse) GetTopic() *RestorableTopic {
 }
 
 type AdoptTopicRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Topic         string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic         string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1720,9 +1753,11 @@ func (x *AdoptTopicRequest) GetTopic() string {
 }
 
 type AdoptTopicResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Segments      uint64                 `protobuf:"varint,1,opt,name=segments,proto3" json:"segments,omitempty"`
-	Bytes         uint64                 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Number of segments copied.
+	Segments uint64 `protobuf:"varint,1,opt,name=segments,proto3" json:"segments,omitempty"`
+	// Bytes copied.
+	Bytes         uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

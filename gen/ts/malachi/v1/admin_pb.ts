@@ -30,6 +30,8 @@ export type Topic = Message<"malachi.v1.Topic"> & {
   name: string;
 
   /**
+   * Unique ID. It changes if the topic is deleted and created again.
+   *
    * @generated from field: string uid = 2;
    */
   uid: string;
@@ -40,40 +42,42 @@ export type Topic = Message<"malachi.v1.Topic"> & {
   createTime?: Timestamp | undefined;
 
   /**
-   * Rises with every change; pass it to UpdateTopic or DeleteTopic to change only what you have seen.
+   * Increases with every change. Pass it to UpdateTopic or DeleteTopic for a conditional change.
    *
    * @generated from field: uint64 meta_version = 4;
    */
   metaVersion: bigint;
 
   /**
-   * Free text for people and tools.
+   * User-defined labels.
    *
    * @generated from field: map<string, string> labels = 5;
    */
   labels: { [key: string]: string };
 
   /**
-   * A topic that is protected refuses to be deleted.
+   * If true, DeleteTopic is refused.
    *
    * @generated from field: bool deletion_protection = 6;
    */
   deletionProtection: boolean;
 
   /**
+   * Number of ranges at creation.
+   *
    * @generated from field: int32 initial_ranges = 7;
    */
   initialRanges: number;
 
   /**
-   * Name of the policy that says how it is kept.
+   * Name of the topic's policy.
    *
    * @generated from field: string policy = 8;
    */
   policy: string;
 
   /**
-   * How many ranges take its records now.
+   * Number of ranges that currently accept writes.
    *
    * @generated from field: int32 active_ranges = 9;
    */
@@ -111,19 +115,21 @@ export type CreateTopicRequest = Message<"malachi.v1.CreateTopicRequest"> & {
   labels: { [key: string]: string };
 
   /**
+   * If true, DeleteTopic is refused.
+   *
    * @generated from field: bool deletion_protection = 4;
    */
   deletionProtection: boolean;
 
   /**
-   * Makes a retry safe: the same nonce answers the topic that it made. Empty: a retry may answer TOPIC_EXISTS.
+   * Idempotency key: a retry with the same nonce returns the created topic instead of TOPIC_EXISTS.
    *
    * @generated from field: string nonce = 5;
    */
   nonce: string;
 
   /**
-   * Name of the policy that says how it is kept; empty: "default".
+   * Name of the topic's policy; empty means "default".
    *
    * @generated from field: string policy = 6;
    */
@@ -159,11 +165,15 @@ export const CreateTopicResponseSchema: GenMessage<CreateTopicResponse> = /*@__P
  */
 export type ListTopicsRequest = Message<"malachi.v1.ListTopicsRequest"> & {
   /**
+   * Pagination; the default is the first 100 entries.
+   *
    * @generated from field: malachi.v1.PageRequest page = 1;
    */
   page?: PageRequest | undefined;
 
   /**
+   * List only names with this prefix.
+   *
    * @generated from field: string prefix = 2;
    */
   prefix: string;
@@ -181,13 +191,15 @@ export const ListTopicsRequestSchema: GenMessage<ListTopicsRequest> = /*@__PURE_
  */
 export type ListTopicsResponse = Message<"malachi.v1.ListTopicsResponse"> & {
   /**
-   * By name.
+   * Sorted by name.
    *
    * @generated from field: repeated malachi.v1.Topic topics = 1;
    */
   topics: Topic[];
 
   /**
+   * Token for the next page; empty on the last page.
+   *
    * @generated from field: string next_page_token = 2;
    */
   nextPageToken: string;
@@ -210,7 +222,7 @@ export type DescribeTopicRequest = Message<"malachi.v1.DescribeTopicRequest"> & 
   name: string;
 
   /**
-   * Of the ranges; unset: all of them.
+   * Pagination of the ranges; unset returns all.
    *
    * @generated from field: malachi.v1.PageRequest page = 2;
    */
@@ -239,6 +251,8 @@ export type DescribeTopicResponse = Message<"malachi.v1.DescribeTopicResponse"> 
   ranges: Range[];
 
   /**
+   * Token for the next page; empty on the last page.
+   *
    * @generated from field: string next_page_token = 3;
    */
   nextPageToken: string;
@@ -252,6 +266,8 @@ export const DescribeTopicResponseSchema: GenMessage<DescribeTopicResponse> = /*
   messageDesc(file_malachi_v1_admin, 6);
 
 /**
+ * A part of a topic's keyspace, stored as a chain of segments.
+ *
  * @generated from message malachi.v1.Range
  */
 export type Range = Message<"malachi.v1.Range"> & {
@@ -261,6 +277,8 @@ export type Range = Message<"malachi.v1.Range"> & {
   id: string;
 
   /**
+   * The part of the keyspace that this entry covers.
+   *
    * @generated from field: malachi.v1.KeySlice slice = 2;
    */
   slice?: KeySlice | undefined;
@@ -271,47 +289,49 @@ export type Range = Message<"malachi.v1.Range"> & {
   state: Range_State;
 
   /**
-   * Offset of the first record still there.
+   * Offset of the oldest retained record.
    *
    * @generated from field: uint64 start = 4;
    */
   start: bigint;
 
   /**
-   * First offset that is not in the range's sealed segments.
+   * End offset of the sealed segments, exclusive.
    *
    * @generated from field: uint64 sealed_end = 5;
    */
   sealedEnd: bigint;
 
   /**
-   * Id of the open segment, if any.
+   * ID of the open segment, if any.
    *
    * @generated from field: string open_segment = 6;
    */
   openSegment: string;
 
   /**
+   * Number of segments.
+   *
    * @generated from field: int32 segments = 7;
    */
   segments: number;
 
   /**
-   * First offset not yet committed; unset when no primary answers.
+   * First uncommitted offset (the high watermark); unset if the primary is unreachable.
    *
    * @generated from field: optional uint64 committed_end = 8;
    */
   committedEnd?: bigint | undefined;
 
   /**
-   * Empty, or what the range waits for.
+   * Why the range is not accepting writes; empty if it is not blocked.
    *
    * @generated from field: string blocked_by = 9;
    */
   blockedBy: string;
 
   /**
-   * Size of one copy of its closed segments that retention has not deleted.
+   * Size of the retained sealed segments, before replication.
    *
    * @generated from field: uint64 closed_bytes = 10;
    */
@@ -325,7 +345,7 @@ export type Range = Message<"malachi.v1.Range"> & {
   seq: number;
 
   /**
-   * What took its place, by position.
+   * IDs of the ranges that replaced this one, in keyspace order.
    *
    * @generated from field: repeated string children = 12;
    */
@@ -349,16 +369,22 @@ export enum Range_State {
   STATE_UNSPECIFIED = 0,
 
   /**
+   * Accepts writes.
+   *
    * @generated from enum value: ACTIVE = 1;
    */
   ACTIVE = 1,
 
   /**
+   * Is being replaced by a new range after `cluster recover`.
+   *
    * @generated from enum value: SEALING = 2;
    */
   SEALING = 2,
 
   /**
+   * Was replaced by a split, merge or restore, and is read-only.
+   *
    * @generated from enum value: SEALED = 3;
    */
   SEALED = 3,
@@ -375,12 +401,14 @@ export const Range_StateSchema: GenEnum<Range_State> = /*@__PURE__*/
  */
 export type SplitRangeRequest = Message<"malachi.v1.SplitRangeRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
-   * Its seq, or its id.
+   * The range's `seq` or ID.
    *
    * @generated from field: string range = 2;
    */
@@ -399,7 +427,7 @@ export const SplitRangeRequestSchema: GenMessage<SplitRangeRequest> = /*@__PURE_
  */
 export type SplitRangeResponse = Message<"malachi.v1.SplitRangeResponse"> & {
   /**
-   * Those in its place, by position.
+   * The two halves, in keyspace order.
    *
    * @generated from field: repeated malachi.v1.Range ranges = 1;
    */
@@ -418,12 +446,14 @@ export const SplitRangeResponseSchema: GenMessage<SplitRangeResponse> = /*@__PUR
  */
 export type MergeRangesRequest = Message<"malachi.v1.MergeRangesRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
-   * Seqs or ids of two halves, in any order.
+   * The `seq` or ID of two sibling ranges, in any order.
    *
    * @generated from field: repeated string ranges = 2;
    */
@@ -464,7 +494,7 @@ export type UpdateTopicRequest = Message<"malachi.v1.UpdateTopicRequest"> & {
   name: string;
 
   /**
-   * 0: whatever the version is.
+   * Fail unless the topic has this `meta_version`; 0 disables the check.
    *
    * @generated from field: uint64 expect_meta_version = 2;
    */
@@ -478,20 +508,22 @@ export type UpdateTopicRequest = Message<"malachi.v1.UpdateTopicRequest"> & {
   labels?: LabelSet | undefined;
 
   /**
+   * Turns deletion protection on or off, if set.
+   *
    * @generated from field: optional bool deletion_protection = 4;
    */
   deletionProtection?: boolean | undefined;
 
   /**
-   * Binds it to another policy, from now on, its old segments too.
+   * Binds the topic, including its existing segments, to this policy.
    *
    * @generated from field: optional string policy = 5;
    */
   policy?: string | undefined;
 
   /**
-   * Splits and merges ranges, once, until there are so many, all equally wide: a power of two, 1 to 2048. The other changes come first. If the call ends early, the same
-   * again goes on.
+   * Splits and merges the topic into this many equal ranges: a power of two, 1 to 2048. The other
+   * changes are applied first. Repeat an interrupted call to resume it.
    *
    * @generated from field: optional int32 ranges = 6;
    */
@@ -532,13 +564,15 @@ export type UpdateTopicResponse = Message<"malachi.v1.UpdateTopicResponse"> & {
   topic?: Topic | undefined;
 
   /**
-   * How many ranges were split, and how many pairs were merged, for the ranges that were asked for.
+   * Number of splits performed.
    *
    * @generated from field: int32 splits = 2;
    */
   splits: number;
 
   /**
+   * Number of merges performed.
+   *
    * @generated from field: int32 merges = 3;
    */
   merges: number;
@@ -561,12 +595,14 @@ export type DeleteTopicRequest = Message<"malachi.v1.DeleteTopicRequest"> & {
   name: string;
 
   /**
+   * Fail unless the topic has this `meta_version`; 0 disables the check.
+   *
    * @generated from field: uint64 expect_meta_version = 2;
    */
   expectMetaVersion: bigint;
 
   /**
-   * Delete this life of the topic only; empty: whichever bears the name.
+   * If set, delete the topic only if it has this UID.
    *
    * @generated from field: string uid = 3;
    */
@@ -598,11 +634,15 @@ export const DeleteTopicResponseSchema: GenMessage<DeleteTopicResponse> = /*@__P
  */
 export type ListSegmentsRequest = Message<"malachi.v1.ListSegmentsRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
+   * Pagination; the default is the first 100 entries.
+   *
    * @generated from field: malachi.v1.PageRequest page = 2;
    */
   page?: PageRequest | undefined;
@@ -625,6 +665,8 @@ export type ListSegmentsResponse = Message<"malachi.v1.ListSegmentsResponse"> & 
   segments: Segment[];
 
   /**
+   * Token for the next page; empty on the last page.
+   *
    * @generated from field: string next_page_token = 2;
    */
   nextPageToken: string;
@@ -638,6 +680,8 @@ export const ListSegmentsResponseSchema: GenMessage<ListSegmentsResponse> = /*@_
   messageDesc(file_malachi_v1_admin, 18);
 
 /**
+ * A contiguous run of a range's records: the unit of replication, tiering and retention.
+ *
  * @generated from message malachi.v1.Segment
  */
 export type Segment = Message<"malachi.v1.Segment"> & {
@@ -647,6 +691,8 @@ export type Segment = Message<"malachi.v1.Segment"> & {
   id: string;
 
   /**
+   * Range ID.
+   *
    * @generated from field: string range = 2;
    */
   range: string;
@@ -657,32 +703,37 @@ export type Segment = Message<"malachi.v1.Segment"> & {
   state: Segment_State;
 
   /**
+   * First offset of the segment.
+   *
    * @generated from field: uint64 base = 4;
    */
   base: bigint;
 
   /**
-   * Sealed: the recorded end. Open: the committed end where the primary answers.
+   * End offset, exclusive. For an open segment it is the committed end, and unset if the primary is
+   * unreachable.
    *
    * @generated from field: optional uint64 end = 5;
    */
   end?: bigint | undefined;
 
   /**
-   * Sealed: the recorded length of the data in bytes, header included, footer not.
+   * Size of a sealed segment's header and batches, without the footer.
    *
    * @generated from field: optional uint64 bytes = 6;
    */
   bytes?: bigint | undefined;
 
   /**
-   * Sealed: digest of the data, 16 hex digits.
+   * Digest of a sealed segment's data, as 16 hex digits.
    *
    * @generated from field: string digest = 7;
    */
   digest: string;
 
   /**
+   * IDs of the brokers with a replica. For an open segment, the first is the primary.
+   *
    * @generated from field: repeated string replicas = 8;
    */
   replicas: string[];
@@ -698,40 +749,42 @@ export type Segment = Message<"malachi.v1.Segment"> & {
   sealTime?: Timestamp | undefined;
 
   /**
+   * Why the segment was sealed, such as "size", "age", "flush" or "primary-gone".
+   *
    * @generated from field: string seal_reason = 11;
    */
   sealReason: string;
 
   /**
-   * Set if an operator has given up everything from here on.
+   * First offset that an operator declared lost, if any.
    *
    * @generated from field: optional uint64 lost_from = 12;
    */
   lostFrom?: bigint | undefined;
 
   /**
-   * Brokers that are to get a copy, which counts for nothing yet.
+   * IDs of the brokers that are receiving a replica, which does not count until it is verified.
    *
    * @generated from field: repeated string incoming = 13;
    */
   incoming: string[];
 
   /**
-   * How many copies on brokers are wanted.
+   * Target number of replicas on brokers.
    *
    * @generated from field: int32 copies_wanted = 14;
    */
   copiesWanted: number;
 
   /**
-   * Its object, if it has one.
+   * The segment's object, once uploaded.
    *
    * @generated from field: malachi.v1.StoredObject object = 15;
    */
   object?: StoredObject | undefined;
 
   /**
-   * Why it is still where it is, in words: what it waits for before it is uploaded or evicted.
+   * Human-readable reason why the segment is not yet uploaded or evicted.
    *
    * @generated from field: string waits_for = 16;
    */
@@ -755,16 +808,22 @@ export enum Segment_State {
   STATE_UNSPECIFIED = 0,
 
   /**
+   * Accepts writes.
+   *
    * @generated from enum value: OPEN = 1;
    */
   OPEN = 1,
 
   /**
+   * Immutable.
+   *
    * @generated from enum value: SEALED = 2;
    */
   SEALED = 2,
 
   /**
+   * Was sealed without any records.
+   *
    * @generated from enum value: ABANDONED = 3;
    */
   ABANDONED = 3,
@@ -781,7 +840,8 @@ export const Segment_StateSchema: GenEnum<Segment_State> = /*@__PURE__*/
  */
 export type GetClusterStatusRequest = Message<"malachi.v1.GetClusterStatusRequest"> & {
   /**
-   * Of the brokers, and behind them the metadata groups; unset: all of them. The rest of the answer comes with each page.
+   * Pagination of the brokers, followed by the Raft groups; unset returns all. The other fields are
+   * on every page.
    *
    * @generated from field: malachi.v1.PageRequest page = 1;
    */
@@ -805,6 +865,8 @@ export type GetClusterStatusResponse = Message<"malachi.v1.GetClusterStatusRespo
   clusterId: string;
 
   /**
+   * The cluster's feature level.
+   *
    * @generated from field: int32 level = 2;
    */
   level: number;
@@ -815,26 +877,36 @@ export type GetClusterStatusResponse = Message<"malachi.v1.GetClusterStatusRespo
   brokers: Broker[];
 
   /**
+   * Number of metadata shards.
+   *
    * @generated from field: int32 vnodes = 4;
    */
   vnodes: number;
 
   /**
+   * Software version of the responding broker.
+   *
    * @generated from field: string version = 5;
    */
   version: string;
 
   /**
+   * The root group and the metadata shards.
+   *
    * @generated from field: repeated malachi.v1.MetadataGroup groups = 6;
    */
   groups: MetadataGroup[];
 
   /**
+   * Under-replication totals.
+   *
    * @generated from field: malachi.v1.Copies copies = 7;
    */
   copies?: Copies | undefined;
 
   /**
+   * Token for the next page; empty on the last page.
+   *
    * @generated from field: string next_page_token = 8;
    */
   nextPageToken: string;
@@ -848,37 +920,41 @@ export const GetClusterStatusResponseSchema: GenMessage<GetClusterStatusResponse
   messageDesc(file_malachi_v1_admin, 21);
 
 /**
- * Copies sums up, over all topics, what is short of copies.
+ * Under-replication across all topics.
  *
  * @generated from message malachi.v1.Copies
  */
 export type Copies = Message<"malachi.v1.Copies"> & {
   /**
-   * Sealed segments with fewer copies on brokers that are there than their policy wants, and the bytes of all copies that are missing.
+   * Sealed segments with fewer live replicas than their policy requires.
    *
    * @generated from field: int64 short_segments = 1;
    */
   shortSegments: bigint;
 
   /**
+   * Total size of the missing replicas.
+   *
    * @generated from field: int64 missing_bytes = 2;
    */
   missingBytes: bigint;
 
   /**
-   * Of these, copies that are being made now, and their bytes.
+   * Number of replicas being copied.
    *
    * @generated from field: int64 coming = 3;
    */
   coming: bigint;
 
   /**
+   * Total size of the replicas being copied.
+   *
    * @generated from field: int64 coming_bytes = 4;
    */
   comingBytes: bigint;
 
   /**
-   * Open segments with fewer replicas on brokers that are there than their policy wants. They are rolled, not copied.
+   * Under-replicated open segments. They are sealed and replaced instead of copied.
    *
    * @generated from field: int64 short_open = 5;
    */
@@ -902,13 +978,15 @@ export type Broker = Message<"malachi.v1.Broker"> & {
   id: string;
 
   /**
+   * Number of times the broker has started.
+   *
    * @generated from field: uint64 boot = 2;
    */
   boot: bigint;
 
   /**
-   * "serving", "degraded", "storage_failed", "disk_full", "disk_hung", as the broker itself says;
-   * empty, with the sizes 0, if it does not answer.
+   * Health as reported by the broker: "serving", "degraded", "storage_failed", "disk_full" or
+   * "disk_hung". If it is unreachable, this is empty and the disk sizes are 0.
    *
    * @generated from field: string state = 3;
    */
@@ -925,48 +1003,56 @@ export type Broker = Message<"malachi.v1.Broker"> & {
   diskTotalBytes: bigint;
 
   /**
-   * "active", "draining", "decommissioning": what was asked of it.
+   * State set by an operator: "active", "draining" or "decommissioning".
    *
    * @generated from field: string administrative_state = 6;
    */
   administrativeState: string;
 
   /**
-   * The answering broker sees it.
+   * Whether the responding broker considers this broker alive.
    *
    * @generated from field: bool alive = 7;
    */
   alive: boolean;
 
   /**
+   * How long the broker has been offline.
+   *
    * @generated from field: google.protobuf.Duration absent = 8;
    */
   absent?: Duration | undefined;
 
   /**
-   * "api", "ops", "rpc", "raft", "gossip" -> host:port.
+   * The host:port of each listener: "api", "ops", "rpc", "raft" and "gossip".
    *
    * @generated from field: map<string, string> addresses = 9;
    */
   addresses: { [key: string]: string };
 
   /**
+   * Placement attributes, such as "zone".
+   *
    * @generated from field: map<string, string> attributes = 10;
    */
   attributes: { [key: string]: string };
 
   /**
+   * Software version.
+   *
    * @generated from field: string version = 11;
    */
   version: string;
 
   /**
+   * Highest feature level that the broker supports.
+   *
    * @generated from field: int32 level = 12;
    */
   level: number;
 
   /**
-   * What a drain or decommission still waits for, and gossip that does not work with a broker that answers.
+   * Human-readable blockers of a drain or decommission, and connectivity problems.
    *
    * @generated from field: repeated string waits = 13;
    */
@@ -981,40 +1067,48 @@ export const BrokerSchema: GenMessage<Broker> = /*@__PURE__*/
   messageDesc(file_malachi_v1_admin, 23);
 
 /**
- * A metadata group: the root, or one shard.
+ * A Raft group: the root group or a metadata shard.
  *
  * @generated from message malachi.v1.MetadataGroup
  */
 export type MetadataGroup = Message<"malachi.v1.MetadataGroup"> & {
   /**
-   * -1 is the root.
+   * Shard number, or -1 for the root group.
    *
    * @generated from field: int32 vnode = 1;
    */
   vnode: number;
 
   /**
+   * Broker ID of the leader, if known.
+   *
    * @generated from field: string leader = 2;
    */
   leader: string;
 
   /**
+   * Broker IDs of the voters.
+   *
    * @generated from field: repeated string voters = 3;
    */
   voters: string[];
 
   /**
+   * Broker IDs of the non-voting members.
+   *
    * @generated from field: repeated string non_voting = 4;
    */
   nonVoting: string[];
 
   /**
+   * Index of the last Raft entry that the responding broker applied.
+   *
    * @generated from field: uint64 applied = 5;
    */
   applied: bigint;
 
   /**
-   * What the next change of its members waits for.
+   * Human-readable blocker of the next membership change.
    *
    * @generated from field: string waits = 6;
    */
@@ -1033,16 +1127,22 @@ export const MetadataGroupSchema: GenMessage<MetadataGroup> = /*@__PURE__*/
  */
 export type BlockedRange = Message<"malachi.v1.BlockedRange"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
+   * Range ID.
+   *
    * @generated from field: string range = 2;
    */
   range: string;
 
   /**
+   * Human-readable reason why the range is blocked.
+   *
    * @generated from field: string by = 3;
    */
   by: string;
@@ -1060,7 +1160,7 @@ export const BlockedRangeSchema: GenMessage<BlockedRange> = /*@__PURE__*/
  */
 export type ListBlockedRangesRequest = Message<"malachi.v1.ListBlockedRangesRequest"> & {
   /**
-   * Unset: all of them.
+   * Pagination; unset returns all.
    *
    * @generated from field: malachi.v1.PageRequest page = 1;
    */
@@ -1084,13 +1184,15 @@ export type ListBlockedRangesResponse = Message<"malachi.v1.ListBlockedRangesRes
   ranges: BlockedRange[];
 
   /**
-   * Metadata groups (as in MetadataGroup.vnode) that do not answer now: whether ranges of their topics are blocked is not known.
+   * Metadata shards that did not respond. Blocked ranges of their topics are not listed.
    *
    * @generated from field: repeated int32 unanswered_vnodes = 2;
    */
   unansweredVnodes: number[];
 
   /**
+   * Token for the next page; empty on the last page.
+   *
    * @generated from field: string next_page_token = 3;
    */
   nextPageToken: string;
@@ -1104,139 +1206,148 @@ export const ListBlockedRangesResponseSchema: GenMessage<ListBlockedRangesRespon
   messageDesc(file_malachi_v1_admin, 27);
 
 /**
- * What a policy sets. What is missing is unset: it is inherited from the policy "default", and by that one from the built-in values. A bound that is
- * unset, one that is off and one of 0 (nothing is kept beyond it) are three things.
+ * The settings of a policy. Unset fields are inherited from the policy "default", and then from the
+ * built-in values. For a limit, unset, off (unlimited) and 0 are distinct.
  *
  * @generated from message malachi.v1.PolicySettings
  */
 export type PolicySettings = Message<"malachi.v1.PolicySettings"> & {
   /**
-   * Copies of every record, 1 to 7.
+   * Replicas per segment, 1 to 7.
    *
    * @generated from field: optional int32 replication_factor = 1;
    */
   replicationFactor?: number | undefined;
 
   /**
-   * With fewer live replicas no segment is opened. Not below the quorum, which it is as long as nothing sets it.
+   * Live replicas required to open a segment. The default and minimum is the quorum.
    *
    * @generated from field: optional int32 min_replicas = 2;
    */
   minReplicas?: number | undefined;
 
   /**
-   * Who must have a record before it is acknowledged: "quorum" or "all".
+   * Replicas that must fsync a write before it is acknowledged: "quorum" or "all".
    *
    * @generated from field: optional string acks = 3;
    */
   acks?: string | undefined;
 
   /**
-   * Attribute of brokers over whose values the copies are spread. Empty: over none.
+   * Broker attribute that defines failure domains; empty disables spreading.
    *
    * @generated from field: optional string spread_by = 4;
    */
   spreadBy?: string | undefined;
 
   /**
-   * How many of its values a set of copies should reach.
+   * Minimum number of failure domains per replica set.
    *
    * @generated from field: optional int32 min_domains = 5;
    */
   minDomains?: number | undefined;
 
   /**
-   * "soft" or "hard": whether a set that reaches fewer is placed all the same.
+   * If `min_domains` cannot be met, "soft" opens the segment anyway and "hard" blocks writes.
    *
    * @generated from field: optional string placement = 6;
    */
   placement?: string | undefined;
 
   /**
-   * A segment is closed at this size or age, whichever comes first.
+   * Seal a segment at this size.
    *
    * @generated from field: optional uint64 segment_max_bytes = 7;
    */
   segmentMaxBytes?: bigint | undefined;
 
   /**
+   * Seal a segment at this age.
+   *
    * @generated from field: google.protobuf.Duration segment_max_age = 8;
    */
   segmentMaxAge?: Duration | undefined;
 
   /**
-   * How long closed segments are kept, wherever they lie, counted from their closing; and how many bytes of them per topic.
+   * Delete a segment from brokers and bucket this long after it was sealed or restored.
    *
    * @generated from field: malachi.v1.MaxAge retention_max_age = 9;
    */
   retentionMaxAge?: MaxAge | undefined;
 
   /**
+   * Delete the oldest segments when a topic's sealed segments exceed this size.
+   *
    * @generated from field: malachi.v1.MaxBytes retention_max_bytes = 10;
    */
   retentionMaxBytes?: MaxBytes | undefined;
 
   /**
-   * Whether closed segments are uploaded, where a bucket is configured.
+   * Whether to upload sealed segments, if a bucket is configured.
    *
    * @generated from field: optional bool tiering = 11;
    */
   tiering?: boolean | undefined;
 
   /**
-   * URL of the bucket. Empty: the one that the broker is configured with.
+   * Bucket URL; empty uses the broker's `bucket` setting.
    *
    * @generated from field: optional string tiering_bucket = 12;
    */
   tieringBucket?: string | undefined;
 
   /**
-   * In the store's own words. Empty: the bucket's.
+   * Storage class of the objects; empty uses the bucket's.
    *
    * @generated from field: optional string tiering_storage_class = 13;
    */
   tieringStorageClass?: string | undefined;
 
   /**
-   * How long after its closing a segment is uploaded.
+   * Time between sealing and uploading a segment.
    *
    * @generated from field: google.protobuf.Duration tiering_delay = 14;
    */
   tieringDelay?: Duration | undefined;
 
   /**
-   * Which of the uploaded segments keep local copies too.
+   * Evict the local copies of uploaded segments at this age.
    *
    * @generated from field: malachi.v1.MaxAge local_retention_max_age = 15;
    */
   localRetentionMaxAge?: MaxAge | undefined;
 
   /**
+   * Evict the oldest uploaded segments when a topic's local sealed segments exceed this size.
+   *
    * @generated from field: malachi.v1.MaxBytes local_retention_max_bytes = 16;
    */
   localRetentionMaxBytes?: MaxBytes | undefined;
 
   /**
-   * A range that gets more than this each second, for a minute, is split by itself. Bytes count as they are stored.
+   * Split a range that sustains more than this many compressed bytes per second.
    *
    * @generated from field: malachi.v1.MaxBytes split_bytes_per_second = 17;
    */
   splitBytesPerSecond?: MaxBytes | undefined;
 
   /**
+   * Split a range that sustains more than this many records per second.
+   *
    * @generated from field: malachi.v1.MaxCount split_records_per_second = 18;
    */
   splitRecordsPerSecond?: MaxCount | undefined;
 
   /**
-   * How many ranges a topic has at most because of such splits, 1 to 2048. 1: none is split by itself.
+   * Stop automatic splits at this many ranges, 1 to 2048. 1 disables them.
    *
    * @generated from field: optional int32 max_ranges = 19;
    */
   maxRanges?: number | undefined;
 
   /**
-   * Delete a consumer group that has had no members for this long. Off by default; needs feature level 4.
+   * Delete a consumer group that has had no members for this long. Off by default; needs feature
+   * level 4.
    *
    * @generated from field: malachi.v1.MaxAge group_max_idle = 20;
    */
@@ -1251,7 +1362,7 @@ export const PolicySettingsSchema: GenMessage<PolicySettings> = /*@__PURE__*/
   messageDesc(file_malachi_v1_admin, 28);
 
 /**
- * A bound on an age that is set.
+ * An age limit.
  *
  * @generated from message malachi.v1.MaxAge
  */
@@ -1261,7 +1372,7 @@ export type MaxAge = Message<"malachi.v1.MaxAge"> & {
    */
   bound: {
     /**
-     * True: there is no bound.
+     * True means unlimited.
      *
      * @generated from field: bool off = 1;
      */
@@ -1284,7 +1395,7 @@ export const MaxAgeSchema: GenMessage<MaxAge> = /*@__PURE__*/
   messageDesc(file_malachi_v1_admin, 29);
 
 /**
- * A bound on a number of bytes that is set.
+ * A size limit, in bytes.
  *
  * @generated from message malachi.v1.MaxBytes
  */
@@ -1294,7 +1405,7 @@ export type MaxBytes = Message<"malachi.v1.MaxBytes"> & {
    */
   bound: {
     /**
-     * True: there is no bound.
+     * True means unlimited.
      *
      * @generated from field: bool off = 1;
      */
@@ -1317,7 +1428,7 @@ export const MaxBytesSchema: GenMessage<MaxBytes> = /*@__PURE__*/
   messageDesc(file_malachi_v1_admin, 30);
 
 /**
- * A bound on a count that is set.
+ * A count limit.
  *
  * @generated from message malachi.v1.MaxCount
  */
@@ -1327,7 +1438,7 @@ export type MaxCount = Message<"malachi.v1.MaxCount"> & {
    */
   bound: {
     /**
-     * True: there is no bound.
+     * True means unlimited.
      *
      * @generated from field: bool off = 1;
      */
@@ -1359,35 +1470,35 @@ export type Policy = Message<"malachi.v1.Policy"> & {
   name: string;
 
   /**
-   * Rises with every change; pass it to UpdatePolicy to change only what you have seen.
+   * Increases with every change. Pass it to UpdatePolicy or DeletePolicy for a conditional change.
    *
    * @generated from field: uint64 version = 2;
    */
   version: bigint;
 
   /**
-   * What it sets itself.
+   * The settings that this policy sets explicitly.
    *
    * @generated from field: malachi.v1.PolicySettings settings = 3;
    */
   settings?: PolicySettings | undefined;
 
   /**
-   * Every setting with the value that counts.
+   * All settings after inheritance.
    *
    * @generated from field: malachi.v1.PolicySettings effective = 4;
    */
   effective?: PolicySettings | undefined;
 
   /**
-   * By the name of each setting, where its value comes from: "policy", "default" or "built in".
+   * Source of each effective setting: "policy", "default" or "built in".
    *
    * @generated from field: map<string, string> origins = 5;
    */
   origins: { [key: string]: string };
 
   /**
-   * Derived: how many copies acknowledge.
+   * Number of replicas that must fsync a write, derived from the settings.
    *
    * @generated from field: int32 quorum = 6;
    */
@@ -1406,6 +1517,8 @@ export const PolicySchema: GenMessage<Policy> = /*@__PURE__*/
  */
 export type ListPoliciesRequest = Message<"malachi.v1.ListPoliciesRequest"> & {
   /**
+   * Pagination; the default is the first 100 entries.
+   *
    * @generated from field: malachi.v1.PageRequest page = 1;
    */
   page?: PageRequest | undefined;
@@ -1423,13 +1536,15 @@ export const ListPoliciesRequestSchema: GenMessage<ListPoliciesRequest> = /*@__P
  */
 export type ListPoliciesResponse = Message<"malachi.v1.ListPoliciesResponse"> & {
   /**
-   * By name.
+   * Sorted by name.
    *
    * @generated from field: repeated malachi.v1.Policy policies = 1;
    */
   policies: Policy[];
 
   /**
+   * Token for the next page; empty on the last page.
+   *
    * @generated from field: string next_page_token = 2;
    */
   nextPageToken: string;
@@ -1447,7 +1562,7 @@ export const ListPoliciesResponseSchema: GenMessage<ListPoliciesResponse> = /*@_
  */
 export type CreatePolicyRequest = Message<"malachi.v1.CreatePolicyRequest"> & {
   /**
-   * As names of topics.
+   * Follows the rules for topic names.
    *
    * @generated from field: string name = 1;
    */
@@ -1459,7 +1574,8 @@ export type CreatePolicyRequest = Message<"malachi.v1.CreatePolicyRequest"> & {
   settings?: PolicySettings | undefined;
 
   /**
-   * Makes a retry safe: the same nonce answers the policy that it made, while it is among the newest changes of policies. Empty: a retry may answer CONFLICT.
+   * Idempotency key: a retry with the same nonce returns the created policy instead of CONFLICT.
+   * Only the nonces of recent policy changes are kept.
    *
    * @generated from field: string nonce = 3;
    */
@@ -1495,7 +1611,7 @@ export const CreatePolicyResponseSchema: GenMessage<CreatePolicyResponse> = /*@_
  */
 export type DescribePolicyRequest = Message<"malachi.v1.DescribePolicyRequest"> & {
   /**
-   * Empty: "default".
+   * Policy name; empty means "default".
    *
    * @generated from field: string name = 1;
    */
@@ -1531,28 +1647,28 @@ export const DescribePolicyResponseSchema: GenMessage<DescribePolicyResponse> = 
  */
 export type UpdatePolicyRequest = Message<"malachi.v1.UpdatePolicyRequest"> & {
   /**
-   * Empty: "default".
+   * Policy name; empty means "default".
    *
    * @generated from field: string name = 1;
    */
   name: string;
 
   /**
-   * 0: whichever is there now.
+   * Fail unless the policy has this version; 0 disables the check.
    *
    * @generated from field: uint64 expect_version = 2;
    */
   expectVersion: bigint;
 
   /**
-   * What is set here is set; the rest stays.
+   * Settings to change. Unset fields keep their values.
    *
    * @generated from field: malachi.v1.PolicySettings settings = 3;
    */
   settings?: PolicySettings | undefined;
 
   /**
-   * Names of settings that are inherited from now on.
+   * Names of settings to reset to their inherited values.
    *
    * @generated from field: repeated string unset = 4;
    */
@@ -1593,12 +1709,14 @@ export type DeletePolicyRequest = Message<"malachi.v1.DeletePolicyRequest"> & {
   name: string;
 
   /**
+   * Fail unless the policy has this version; 0 disables the check.
+   *
    * @generated from field: uint64 expect_version = 2;
    */
   expectVersion: bigint;
 
   /**
-   * Also while topics are bound to it, or while that cannot be told.
+   * Delete the policy even if it is, or may be, in use.
    *
    * @generated from field: bool force = 3;
    */
@@ -1626,42 +1744,48 @@ export const DeletePolicyResponseSchema: GenMessage<DeletePolicyResponse> = /*@_
   messageDesc(file_malachi_v1_admin, 42);
 
 /**
- * Either a policy with a change, for all topics that it reaches, or, with topic set, that topic under the policy instead of its own.
+ * Previews a policy change for all affected topics, or the binding of one topic to the policy.
  *
  * @generated from message malachi.v1.PreviewPolicyRequest
  */
 export type PreviewPolicyRequest = Message<"malachi.v1.PreviewPolicyRequest"> & {
   /**
-   * Empty: "default".
+   * Policy name; empty means "default".
    *
    * @generated from field: string name = 1;
    */
   name: string;
 
   /**
+   * Settings to change.
+   *
    * @generated from field: malachi.v1.PolicySettings settings = 2;
    */
   settings?: PolicySettings | undefined;
 
   /**
+   * Names of settings to reset to their inherited values.
+   *
    * @generated from field: repeated string unset = 3;
    */
   unset: string[];
 
   /**
+   * If set, preview binding this topic to the policy.
+   *
    * @generated from field: string topic = 4;
    */
   topic: string;
 
   /**
-   * Unset: all of them.
+   * Pagination; unset returns all.
    *
    * @generated from field: malachi.v1.PageRequest page = 5;
    */
   page?: PageRequest | undefined;
 
   /**
-   * It is to be created: there must be none of this name. What CreatePolicy would refuse is refused.
+   * Validate the request as CreatePolicy would. The name must be unused.
    *
    * @generated from field: bool create = 6;
    */
@@ -1680,13 +1804,15 @@ export const PreviewPolicyRequestSchema: GenMessage<PreviewPolicyRequest> = /*@_
  */
 export type PreviewPolicyResponse = Message<"malachi.v1.PreviewPolicyResponse"> & {
   /**
-   * By name: those of which anything would be deleted, uploaded or evicted that would not without the change.
+   * Topics in which the change would cause deletions, uploads or evictions, sorted by name.
    *
    * @generated from field: repeated malachi.v1.PolicyEffect topics = 1;
    */
   topics: PolicyEffect[];
 
   /**
+   * Token for the next page; empty on the last page.
+   *
    * @generated from field: string next_page_token = 2;
    */
   nextPageToken: string;
@@ -1704,22 +1830,28 @@ export const PreviewPolicyResponseSchema: GenMessage<PreviewPolicyResponse> = /*
  */
 export type PolicyEffect = Message<"malachi.v1.PolicyEffect"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
+   * Segments that retention would delete.
+   *
    * @generated from field: malachi.v1.SegmentSum deleted = 2;
    */
   deleted?: SegmentSum | undefined;
 
   /**
+   * Segments that would be uploaded.
+   *
    * @generated from field: malachi.v1.SegmentSum uploaded = 3;
    */
   uploaded?: SegmentSum | undefined;
 
   /**
-   * Of which the local copies would go; the records stay in the bucket.
+   * Segments that would remain only in the bucket.
    *
    * @generated from field: malachi.v1.SegmentSum evicted = 4;
    */
@@ -1743,7 +1875,7 @@ export type SegmentSum = Message<"malachi.v1.SegmentSum"> & {
   segments: bigint;
 
   /**
-   * Of one copy.
+   * Total size, before replication.
    *
    * @generated from field: uint64 bytes = 2;
    */
@@ -1762,6 +1894,8 @@ export const SegmentSumSchema: GenMessage<SegmentSum> = /*@__PURE__*/
  */
 export type SetBrokerStateRequest = Message<"malachi.v1.SetBrokerStateRequest"> & {
   /**
+   * Broker ID.
+   *
    * @generated from field: string broker = 1;
    */
   broker: string;
@@ -1803,6 +1937,8 @@ export const SetBrokerStateResponseSchema: GenMessage<SetBrokerStateResponse> = 
  */
 export type ClearFailedRequest = Message<"malachi.v1.ClearFailedRequest"> & {
   /**
+   * Broker ID.
+   *
    * @generated from field: string broker = 1;
    */
   broker: string;
@@ -1833,26 +1969,29 @@ export const ClearFailedResponseSchema: GenMessage<ClearFailedResponse> = /*@__P
  */
 export type ResolveSegmentRequest = Message<"malachi.v1.ResolveSegmentRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
-   * As ListSegments shows it.
+   * Segment ID from ListSegments.
    *
    * @generated from field: string segment = 2;
    */
   segment: string;
 
   /**
-   * Of a sealed segment: the first offset that no copy holds any more. It must be the one that the answer without it names.
+   * For a sealed segment: the first offset to declare lost. It must equal `can_lose_from` of an
+   * earlier response.
    *
    * @generated from field: optional uint64 lost_from = 3;
    */
   lostFrom?: bigint | undefined;
 
   /**
-   * Of an open segment: seal it at what is left, without the replicas whose brokers are decommissioned or removed.
+   * For an open segment: seal it without the replicas of decommissioned or removed brokers.
    *
    * @generated from field: bool give_up = 4;
    */
@@ -1871,28 +2010,28 @@ export const ResolveSegmentRequestSchema: GenMessage<ResolveSegmentRequest> = /*
  */
 export type ResolveSegmentResponse = Message<"malachi.v1.ResolveSegmentResponse"> & {
   /**
-   * As recorded now.
+   * The segment after the call.
    *
    * @generated from field: malachi.v1.Segment segment = 1;
    */
   segment?: Segment | undefined;
 
   /**
-   * What each broker that should hold a copy holds.
+   * State of each expected replica.
    *
    * @generated from field: repeated malachi.v1.SegmentCopy copies = 2;
    */
   copies: SegmentCopy[];
 
   /**
-   * Set where the request could be repeated with it.
+   * The value to pass as `lost_from`, if records can be declared lost.
    *
    * @generated from field: optional uint64 can_lose_from = 3;
    */
   canLoseFrom?: bigint | undefined;
 
   /**
-   * What to do, for people.
+   * Human-readable next step.
    *
    * @generated from field: string advice = 4;
    */
@@ -1907,34 +2046,42 @@ export const ResolveSegmentResponseSchema: GenMessage<ResolveSegmentResponse> = 
   messageDesc(file_malachi_v1_admin, 52);
 
 /**
+ * The state of one replica of a segment.
+ *
  * @generated from message malachi.v1.SegmentCopy
  */
 export type SegmentCopy = Message<"malachi.v1.SegmentCopy"> & {
   /**
+   * Broker ID.
+   *
    * @generated from field: string broker = 1;
    */
   broker: string;
 
   /**
+   * Whether the broker responded.
+   *
    * @generated from field: bool reached = 2;
    */
   reached: boolean;
 
   /**
-   * Everything below verifies. Of an open segment: nothing is said before it is fenced.
+   * All offsets below this one passed verification. Unset for an open segment that is not fenced.
    *
    * @generated from field: optional uint64 verified_end = 3;
    */
   verifiedEnd?: bigint | undefined;
 
   /**
-   * It holds exactly what is recorded.
+   * Whether the replica matches the metadata.
    *
    * @generated from field: bool intact = 4;
    */
   intact: boolean;
 
   /**
+   * Why the replica could not be read or verified.
+   *
    * @generated from field: string fault = 5;
    */
   fault: string;
@@ -1952,6 +2099,8 @@ export const SegmentCopySchema: GenMessage<SegmentCopy> = /*@__PURE__*/
  */
 export type RaiseLevelRequest = Message<"malachi.v1.RaiseLevelRequest"> & {
   /**
+   * The new feature level.
+   *
    * @generated from field: int32 level = 1;
    */
   level: number;
@@ -1969,6 +2118,8 @@ export const RaiseLevelRequestSchema: GenMessage<RaiseLevelRequest> = /*@__PURE_
  */
 export type RaiseLevelResponse = Message<"malachi.v1.RaiseLevelResponse"> & {
   /**
+   * The feature level after the call.
+   *
    * @generated from field: int32 level = 1;
    */
   level: number;
@@ -1982,12 +2133,14 @@ export const RaiseLevelResponseSchema: GenMessage<RaiseLevelResponse> = /*@__PUR
   messageDesc(file_malachi_v1_admin, 55);
 
 /**
- * Topics, ranges, segments, policies, brokers and the cluster.
+ * AdminService manages topics, ranges, segments, policies, brokers and tiered storage.
  *
  * @generated from service malachi.v1.AdminService
  */
 export const AdminService: GenService<{
   /**
+   * CreateTopic creates a topic. It fails with TOPIC_EXISTS if the name is taken.
+   *
    * @generated from rpc malachi.v1.AdminService.CreateTopic
    */
   createTopic: {
@@ -1996,6 +2149,8 @@ export const AdminService: GenService<{
     output: typeof CreateTopicResponseSchema;
   },
   /**
+   * ListTopics lists topics in name order.
+   *
    * @generated from rpc malachi.v1.AdminService.ListTopics
    */
   listTopics: {
@@ -2004,6 +2159,8 @@ export const AdminService: GenService<{
     output: typeof ListTopicsResponseSchema;
   },
   /**
+   * DescribeTopic returns a topic and its ranges.
+   *
    * @generated from rpc malachi.v1.AdminService.DescribeTopic
    */
   describeTopic: {
@@ -2012,6 +2169,8 @@ export const AdminService: GenService<{
     output: typeof DescribeTopicResponseSchema;
   },
   /**
+   * UpdateTopic changes a topic's labels, deletion protection, policy or number of ranges.
+   *
    * @generated from rpc malachi.v1.AdminService.UpdateTopic
    */
   updateTopic: {
@@ -2020,7 +2179,8 @@ export const AdminService: GenService<{
     output: typeof UpdateTopicResponseSchema;
   },
   /**
-   * DeleteTopic frees the name at once and removes the data soon after. There is no way back.
+   * DeleteTopic frees the name immediately and deletes the data in the background. It cannot be
+   * undone.
    *
    * @generated from rpc malachi.v1.AdminService.DeleteTopic
    */
@@ -2030,6 +2190,8 @@ export const AdminService: GenService<{
     output: typeof DeleteTopicResponseSchema;
   },
   /**
+   * ListSegments lists a topic's segments with their replicas and objects.
+   *
    * @generated from rpc malachi.v1.AdminService.ListSegments
    */
   listSegments: {
@@ -2038,7 +2200,7 @@ export const AdminService: GenService<{
     output: typeof ListSegmentsResponseSchema;
   },
   /**
-   * ListBlockedRanges lists the ranges that cannot be written now, and what each waits for.
+   * ListBlockedRanges lists the ranges that are not accepting writes, with the cause.
    *
    * @generated from rpc malachi.v1.AdminService.ListBlockedRanges
    */
@@ -2048,6 +2210,8 @@ export const AdminService: GenService<{
     output: typeof ListBlockedRangesResponseSchema;
   },
   /**
+   * GetClusterStatus returns the state of the brokers, the Raft groups and replication.
+   *
    * @generated from rpc malachi.v1.AdminService.GetClusterStatus
    */
   getClusterStatus: {
@@ -2056,6 +2220,8 @@ export const AdminService: GenService<{
     output: typeof GetClusterStatusResponseSchema;
   },
   /**
+   * ListPolicies lists policies in name order.
+   *
    * @generated from rpc malachi.v1.AdminService.ListPolicies
    */
   listPolicies: {
@@ -2064,6 +2230,8 @@ export const AdminService: GenService<{
     output: typeof ListPoliciesResponseSchema;
   },
   /**
+   * CreatePolicy creates a policy. Unset settings are inherited.
+   *
    * @generated from rpc malachi.v1.AdminService.CreatePolicy
    */
   createPolicy: {
@@ -2072,6 +2240,8 @@ export const AdminService: GenService<{
     output: typeof CreatePolicyResponseSchema;
   },
   /**
+   * DescribePolicy returns a policy with its effective settings.
+   *
    * @generated from rpc malachi.v1.AdminService.DescribePolicy
    */
   describePolicy: {
@@ -2080,8 +2250,8 @@ export const AdminService: GenService<{
     output: typeof DescribePolicyResponseSchema;
   },
   /**
-   * UpdatePolicy changes what is set and leaves the rest. Segments that are open keep the replicas and quorum they were opened with; their
-   * ranges are rolled where the change asks for other ones.
+   * UpdatePolicy changes the given settings, for existing segments too. Open segments are sealed
+   * and replaced if their replica set or quorum no longer matches.
    *
    * @generated from rpc malachi.v1.AdminService.UpdatePolicy
    */
@@ -2091,8 +2261,9 @@ export const AdminService: GenService<{
     output: typeof UpdatePolicyResponseSchema;
   },
   /**
-   * DeletePolicy refuses while a topic is bound to it. By force it does not: then nothing of those topics expires, is uploaded or evicted any more,
-   * their ranges go on as they are, and ranges that were never written cannot be.
+   * DeletePolicy deletes a policy that no topic uses. If `force` deletes one that is in use,
+   * retention, uploads and eviction stop for its topics, and ranges that were never written refuse
+   * writes.
    *
    * @generated from rpc malachi.v1.AdminService.DeletePolicy
    */
@@ -2102,7 +2273,8 @@ export const AdminService: GenService<{
     output: typeof DeletePolicyResponseSchema;
   },
   /**
-   * PreviewPolicy tells what a change would delete, upload and evict at once, and changes nothing.
+   * PreviewPolicy reports what a change would immediately delete, upload and evict, without
+   * applying it.
    *
    * @generated from rpc malachi.v1.AdminService.PreviewPolicy
    */
@@ -2112,7 +2284,8 @@ export const AdminService: GenService<{
     output: typeof PreviewPolicyResponseSchema;
   },
   /**
-   * SetBrokerState drains a broker (open segments go elsewhere), decommissions it (its copies too, and then it leaves), or takes that back.
+   * SetBrokerState drains, decommissions or reactivates a broker. Draining moves its open segments.
+   * Decommissioning moves all its replicas and then removes it from the cluster.
    *
    * @generated from rpc malachi.v1.AdminService.SetBrokerState
    */
@@ -2122,8 +2295,8 @@ export const AdminService: GenService<{
     output: typeof SetBrokerStateResponseSchema;
   },
   /**
-   * ClearFailed has a broker whose storage has failed recover its folder, as a restart of its process would: what is on the disk is verified, written
-   * again and synced before it takes anything.
+   * ClearFailed makes a broker with failed storage run crash recovery without a restart. It
+   * verifies, rewrites and fsyncs its data before it accepts writes.
    *
    * @generated from rpc malachi.v1.AdminService.ClearFailed
    */
@@ -2133,8 +2306,8 @@ export const AdminService: GenService<{
     output: typeof ClearFailedResponseSchema;
   },
   /**
-   * ResolveSegment gives up what no copy of a segment holds any more. Without lost_from and give_up it changes nothing and answers what could be
-   * given up, and why not more or less. There is no way back.
+   * ResolveSegment declares the unrecoverable records of a segment lost, which cannot be undone.
+   * Without `lost_from` or `give_up`, it only reports the state of the replicas.
    *
    * @generated from rpc malachi.v1.AdminService.ResolveSegment
    */
@@ -2144,7 +2317,7 @@ export const AdminService: GenService<{
     output: typeof ResolveSegmentResponseSchema;
   },
   /**
-   * SplitRange replaces a range by its two halves while records come in. The same again answers the same.
+   * SplitRange splits a range in half, online. It is idempotent.
    *
    * @generated from rpc malachi.v1.AdminService.SplitRange
    */
@@ -2154,7 +2327,7 @@ export const AdminService: GenService<{
     output: typeof SplitRangeResponseSchema;
   },
   /**
-   * MergeRanges replaces the two halves of a range by one.
+   * MergeRanges merges two sibling ranges, online.
    *
    * @generated from rpc malachi.v1.AdminService.MergeRanges
    */
@@ -2164,7 +2337,8 @@ export const AdminService: GenService<{
     output: typeof MergeRangesResponseSchema;
   },
   /**
-   * RaiseLevel raises the level of the cluster's commands and formats, which every broker must understand. There is no way back.
+   * RaiseLevel raises the cluster's feature level, which cannot be undone. Every broker must
+   * support the new level.
    *
    * @generated from rpc malachi.v1.AdminService.RaiseLevel
    */
@@ -2174,6 +2348,8 @@ export const AdminService: GenService<{
     output: typeof RaiseLevelResponseSchema;
   },
   /**
+   * GetTieringStatus returns the upload backlog and the health of the buckets.
+   *
    * @generated from rpc malachi.v1.AdminService.GetTieringStatus
    */
   getTieringStatus: {
@@ -2182,7 +2358,8 @@ export const AdminService: GenService<{
     output: typeof GetTieringStatusResponseSchema;
   },
   /**
-   * SetTieringPaused stops or resumes uploads, evictions and retention of the whole cluster. Reads from buckets go on.
+   * SetTieringPaused pauses or resumes uploads, eviction and retention in the whole cluster. Reads
+   * from buckets continue.
    *
    * @generated from rpc malachi.v1.AdminService.SetTieringPaused
    */
@@ -2192,7 +2369,7 @@ export const AdminService: GenService<{
     output: typeof SetTieringPausedResponseSchema;
   },
   /**
-   * ReclaimBucket takes a bucket back that this cluster has given up to another copy of itself, which must be gone.
+   * ReclaimBucket takes a bucket back from a clone of this cluster. Stop the clone first.
    *
    * @generated from rpc malachi.v1.AdminService.ReclaimBucket
    */
@@ -2202,7 +2379,8 @@ export const AdminService: GenService<{
     output: typeof ReclaimBucketResponseSchema;
   },
   /**
-   * MoveBucket records that a bucket lies at another URL now, once everything that is on record there was found in the new place. Tiering must be paused.
+   * MoveBucket records a bucket's new URL after checking that all its objects exist there. It
+   * copies nothing. Tiering must be paused.
    *
    * @generated from rpc malachi.v1.AdminService.MoveBucket
    */
@@ -2212,7 +2390,8 @@ export const AdminService: GenService<{
     output: typeof MoveBucketResponseSchema;
   },
   /**
-   * FlushTopic closes a topic's open segments and returns once everything that was acknowledged before the call is in its bucket.
+   * FlushTopic seals a topic's open segments and waits until every record acknowledged before the
+   * call is in the bucket.
    *
    * @generated from rpc malachi.v1.AdminService.FlushTopic
    */
@@ -2222,7 +2401,8 @@ export const AdminService: GenService<{
     output: typeof FlushTopicResponseSchema;
   },
   /**
-   * SweepBuckets looks through the cluster's buckets and deletes what recorded facts condemn. What no record speaks of is only told.
+   * SweepBuckets deletes objects that the metadata marks for deletion. Unknown objects are only
+   * reported.
    *
    * @generated from rpc malachi.v1.AdminService.SweepBuckets
    */
@@ -2232,7 +2412,8 @@ export const AdminService: GenService<{
     output: typeof SweepBucketsResponseSchema;
   },
   /**
-   * PlanRestore tells what a bucket can bring back, and what not. It changes nothing, but calls whoever serves the bucket: so it has no HTTP GET.
+   * PlanRestore reports what can be restored from a bucket. It changes nothing, but is not
+   * available over HTTP GET because it contacts a URL that the caller chooses.
    *
    * @generated from rpc malachi.v1.AdminService.PlanRestore
    */
@@ -2242,6 +2423,8 @@ export const AdminService: GenService<{
     output: typeof PlanRestoreResponseSchema;
   },
   /**
+   * RestorePolicies creates the policies from a bucket that do not exist in this cluster.
+   *
    * @generated from rpc malachi.v1.AdminService.RestorePolicies
    */
   restorePolicies: {
@@ -2250,7 +2433,8 @@ export const AdminService: GenService<{
     output: typeof RestorePoliciesResponseSchema;
   },
   /**
-   * RestoreTopic brings one topic back. Its ranges end where the bucket's objects do, and go on as new ones.
+   * RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
+   * go to new ranges.
    *
    * @generated from rpc malachi.v1.AdminService.RestoreTopic
    */
@@ -2260,7 +2444,8 @@ export const AdminService: GenService<{
     output: typeof RestoreTopicResponseSchema;
   },
   /**
-   * AdoptTopic copies the objects of a restored topic into this cluster's bucket, so that it needs its source no more.
+   * AdoptTopic copies a restored topic's objects into this cluster's bucket, so that the source is
+   * no longer needed.
    *
    * @generated from rpc malachi.v1.AdminService.AdoptTopic
    */

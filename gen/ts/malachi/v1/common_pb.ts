@@ -15,8 +15,8 @@ export const file_malachi_v1_common: GenFile = /*@__PURE__*/
   fileDesc("ChdtYWxhY2hpL3YxL2NvbW1vbi5wcm90bxIKbWFsYWNoaS52MSJZCgdQYXlsb2FkEg4KBGRhdGEYASABKAxIABIOCgR0ZXh0GAIgASgJSAASJgoEanNvbhgDIAEoCzIWLmdvb2dsZS5wcm90b2J1Zi5WYWx1ZUgAQgYKBGZvcm0iOQoGSGVhZGVyEgsKA2tleRgBIAEoCRIiCgV2YWx1ZRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZCKsAQoGUmVjb3JkEiAKA2tleRgBIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIiCgV2YWx1ZRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIjCgdoZWFkZXJzGAMgAygLMhIubWFsYWNoaS52MS5IZWFkZXISKAoEdGltZRgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASDQoFdG9waWMYBSABKAki5AEKC0Vycm9yRGV0YWlsEiIKBnJlYXNvbhgBIAEoDjISLm1hbGFjaGkudjEuUmVhc29uEjcKCG1ldGFkYXRhGAIgAygLMiUubWFsYWNoaS52MS5FcnJvckRldGFpbC5NZXRhZGF0YUVudHJ5Ei4KC3JldHJ5X2RlbGF5GAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhcKD291dGNvbWVfdW5rbm93bhgEIAEoCBovCg1NZXRhZGF0YUVudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEiNAoLUGFnZVJlcXVlc3QSEQoJcGFnZV9zaXplGAEgASgFEhIKCnBhZ2VfdG9rZW4YAiABKAkijwEKA0dhcBIiCgRraW5kGAEgASgOMhQubWFsYWNoaS52MS5HYXAuS2luZBIUCgdvZmZzZXRzGAIgASgESACIAQESDQoFcmFuZ2UYAyABKAkiMwoES2luZBIUChBLSU5EX1VOU1BFQ0lGSUVEEAASCwoHVFJJTU1FRBABEggKBExPU1QQAkIKCghfb2Zmc2V0cypLCghFbmNvZGluZxIYChRFTkNPRElOR19VTlNQRUNJRklFRBAAEggKBFRFWFQQARIICgRKU09OEAISCAoEREFUQRADEgcKA1JBVxAEKpEGCgZSZWFzb24SFgoSUkVBU09OX1VOU1BFQ0lGSUVEEAASFAoQSU5WQUxJRF9BUkdVTUVOVBABEhYKEklOVkFMSURfVE9QSUNfTkFNRRACEhIKDklOVkFMSURfQ1VSU09SEAMSDgoKQkVZT05EX0VORBAEEhEKDVVOS05PV05fUkFOR0UQBRIRCg1JTlZBTElEX0JBVENIEAYSEgoOSU5WQUxJRF9SRUNPUkQQBxIXChNJTlZBTElEX0pTT05fTlVNQkVSEAgSEgoOTElNSVRfRVhDRUVERUQQCRIRCg1VTktOT1dOX0NPREVDEAoSEwoPVE9QSUNfTk9UX0ZPVU5EEBQSEAoMVE9QSUNfRVhJU1RTEBUSDAoIQ09ORkxJQ1QQFhIVChFTRUdNRU5UX05PVF9GT1VORBAXEhMKD1JBTkdFX05PVF9GT1VORBAYEhQKEEJST0tFUl9OT1RfRk9VTkQQGRIUChBQT0xJQ1lfTk9UX0ZPVU5EEBoSFQoRUE9MSUNZX1VOUkVTT0xWRUQQGxITCg9HUk9VUF9OT1RfRk9VTkQQHBIPCgtVTkFWQUlMQUJMRRAoEg0KCU5PX1FVT1JVTRApEg8KC1NUQUxFX1JPVVRFECoSDgoKT1ZFUkxPQURFRBArEg0KCURJU0tfRlVMTBAsEhIKDlNUT1JBR0VfRkFJTEVEEC0SEQoNU0hVVFRJTkdfRE9XThAuEgwKCERFQURMSU5FEC8SEQoNUkFOR0VfQkxPQ0tFRBAwEhEKDVdST05HX0NMVVNURVIQMRINCglEQVRBX0xPU1QQPBIQCgxEQVRBX1RSSU1NRUQQPRIQCgxEQVRBX0NPUlJVUFQQPhISCg5TVEFMRV9TRVFVRU5DRRBQEhMKD0ZFTkNFRF9QUk9EVUNFUhBREgsKB1JFU1BMSVQQUhIPCgtNRU1CRVJfR09ORRBaEg0KCU5PVF9PV05FUhBbEhUKEUdST1VQX0hBU19NRU1CRVJTEFwSDAoISU5URVJOQUwQZBIRCg1VTklNUExFTUVOVEVEEGVCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_struct, file_google_protobuf_timestamp]);
 
 /**
- * Bytes of a key, a value or a header's value, in the form that suits the writer. Exactly one form is set; none set is "absent"
- * for a key and "empty" for a value or header value. What is stored are bytes: the form is not remembered.
+ * A key, value or header value. Only the bytes are stored, not the form. With no form set, a key is
+ * absent and a value is empty.
  *
  * @generated from message malachi.v1.Payload
  */
@@ -42,8 +42,8 @@ export type Payload = Message<"malachi.v1.Payload"> & {
     case: "text";
   } | {
     /**
-     * Any JSON value; stored as canonical JSON (RFC 8785 ordering and number form). A number beyond ±(2^53-1), or with
-     * more digits than a float64 has, is refused: send text.
+     * Any JSON value, stored as canonical JSON (RFC 8785). A number beyond ±(2^53-1), or with more
+     * digits than a float64 holds, is refused; send it as text.
      *
      * @generated from field: google.protobuf.Value json = 3;
      */
@@ -84,13 +84,13 @@ export const HeaderSchema: GenMessage<Header> = /*@__PURE__*/
   messageDesc(file_malachi_v1_common, 1);
 
 /**
- * One record as curl and browsers see it.
+ * A record to produce.
  *
  * @generated from message malachi.v1.Record
  */
 export type Record = Message<"malachi.v1.Record"> & {
   /**
-   * Absent and empty are different keys. Records without a key are spread.
+   * Determines the range. Records without a key are spread over the ranges; an empty key is a key.
    *
    * @generated from field: malachi.v1.Payload key = 1;
    */
@@ -107,15 +107,15 @@ export type Record = Message<"malachi.v1.Record"> & {
   headers: Header[];
 
   /**
-   * Set by the producer; the time of arrival if the producer sent none. Kept to the nanosecond.
+   * Producer timestamp, with nanosecond precision. Defaults to the time of arrival.
    *
    * @generated from field: google.protobuf.Timestamp time = 4;
    */
   time?: Timestamp | undefined;
 
   /**
-   * The topic that the record was read from, set by `malachi consume -o json` when it reads several topics.
-   * Produce ignores it: records always go to the topic of the request.
+   * The topic that the record was read from, set by `malachi consume -o json` when it reads several
+   * topics. Produce ignores it: records always go to the topic of the request.
    *
    * @generated from field: string topic = 5;
    */
@@ -130,33 +130,36 @@ export const RecordSchema: GenMessage<Record> = /*@__PURE__*/
   messageDesc(file_malachi_v1_common, 2);
 
 /**
- * Why a call failed. Attached as a detail to every Connect error. The catalogue of reasons is this enum and nothing else.
+ * The cause of a failed call, attached as a detail to every Connect error.
  *
  * @generated from message malachi.v1.ErrorDetail
  */
 export type ErrorDetail = Message<"malachi.v1.ErrorDetail"> & {
   /**
+   * Stable, machine-readable cause.
+   *
    * @generated from field: malachi.v1.Reason reason = 1;
    */
   reason: Reason;
 
   /**
-   * What the reason is about: "topic", "limit", "limit_bytes", "actual_bytes", "record_index", "stored_records", "nearest_cursor", "config_key" … "request_id" is that of the answer's header
-   * X-Request-Id and of the broker's log lines about the call.
+   * Context such as "topic", "limit", "limit_bytes", "actual_bytes", "record_index",
+   * "stored_records" and "nearest_cursor". "request_id" matches the X-Request-Id header and the
+   * broker's log.
    *
    * @generated from field: map<string, string> metadata = 2;
    */
   metadata: { [key: string]: string };
 
   /**
-   * Set when the same call may succeed later.
+   * Suggested backoff, set if a retry may succeed.
    *
    * @generated from field: google.protobuf.Duration retry_delay = 3;
    */
   retryDelay?: Duration | undefined;
 
   /**
-   * The append was tried and its fate is not known: it may be in the log.
+   * The write may have been stored despite the error.
    *
    * @generated from field: bool outcome_unknown = 4;
    */
@@ -171,8 +174,7 @@ export const ErrorDetailSchema: GenMessage<ErrorDetail> = /*@__PURE__*/
   messageDesc(file_malachi_v1_common, 3);
 
 /**
- * A half-open page of a list: pass page_token back to go on, for as long as you like: it holds also when the entry that it stands behind is gone. An empty
- * next_page_token ends the list.
+ * Pagination of a list.
  *
  * @generated from message malachi.v1.PageRequest
  */
@@ -185,6 +187,9 @@ export type PageRequest = Message<"malachi.v1.PageRequest"> & {
   pageSize: number;
 
   /**
+   * The `next_page_token` of the previous response. Tokens do not expire, and stay valid when
+   * entries are deleted.
+   *
    * @generated from field: string page_token = 2;
    */
   pageToken: string;
@@ -198,7 +203,7 @@ export const PageRequestSchema: GenMessage<PageRequest> = /*@__PURE__*/
   messageDesc(file_malachi_v1_common, 4);
 
 /**
- * A stretch of a topic that a reader did not get because it is no longer there.
+ * Records that a consumer skipped because they no longer exist.
  *
  * @generated from message malachi.v1.Gap
  */
@@ -209,14 +214,14 @@ export type Gap = Message<"malachi.v1.Gap"> & {
   kind: Gap_Kind;
 
   /**
-   * Offsets skipped (control batches included); unset where the number is not known.
+   * Number of offsets skipped, including control batches; unset if unknown.
    *
    * @generated from field: optional uint64 offsets = 2;
    */
   offsets?: bigint | undefined;
 
   /**
-   * For people: which range.
+   * The affected range, for display.
    *
    * @generated from field: string range = 3;
    */
@@ -240,14 +245,14 @@ export enum Gap_Kind {
   KIND_UNSPECIFIED = 0,
 
   /**
-   * Retention or an administrator removed it.
+   * Deleted by retention or an administrator.
    *
    * @generated from enum value: TRIMMED = 1;
    */
   TRIMMED = 1,
 
   /**
-   * It was lost and recorded as lost.
+   * Declared lost.
    *
    * @generated from enum value: LOST = 2;
    */
@@ -261,43 +266,44 @@ export const Gap_KindSchema: GenEnum<Gap_Kind> = /*@__PURE__*/
   enumDesc(file_malachi_v1_common, 5, 0);
 
 /**
- * How a reader wants payload bytes.
+ * The form in which a consumer receives payloads.
  *
  * @generated from enum malachi.v1.Encoding
  */
 export enum Encoding {
   /**
-   * The server's choice: TEXT over JSON, DATA over binary protobuf.
+   * TEXT for JSON requests, and DATA for binary protobuf.
    *
    * @generated from enum value: ENCODING_UNSPECIFIED = 0;
    */
   ENCODING_UNSPECIFIED = 0,
 
   /**
-   * `text` where the bytes are UTF-8, else `data`.
+   * `text` if the bytes are valid UTF-8, otherwise `data`.
    *
    * @generated from enum value: TEXT = 1;
    */
   TEXT = 1,
 
   /**
-   * `json` where the bytes are a JSON object or list, however it is spelled, or another value in canonical form; else as TEXT does, also where a
-   * float64 does not have every digit of a number. This applies to keys and headers too: the key `4711` arrives as `json`.
-   * Over binary protobuf, payloads nested deeper than 30 levels or larger than 2 MiB when encoded arrive as `text`.
+   * `json` for any JSON object or array, and for other JSON values in canonical form. Anything
+   * else, including numbers that would lose precision, is returned as with TEXT. This applies to
+   * keys and headers too: the key `4711` arrives as `json`. Over binary protobuf, payloads nested
+   * deeper than 30 levels or larger than 2 MiB when encoded arrive as `text`.
    *
    * @generated from enum value: JSON = 2;
    */
   JSON = 2,
 
   /**
-   * `data` always.
+   * Always `data`.
    *
    * @generated from enum value: DATA = 3;
    */
   DATA = 3,
 
   /**
-   * Whole batches as stored, for SDKs: no records are built.
+   * Stored batches instead of decoded records, for SDKs.
    *
    * @generated from enum value: RAW = 4;
    */
@@ -315,287 +321,296 @@ export const EncodingSchema: GenEnum<Encoding> = /*@__PURE__*/
  */
 export enum Reason {
   /**
-   * The server gave no reason, or no server answered.
+   * No reason was given, or no broker responded.
    *
    * @generated from enum value: REASON_UNSPECIFIED = 0;
    */
   REASON_UNSPECIFIED = 0,
 
   /**
-   * An argument is not of the form that it must have. The message names it.
+   * An argument is invalid. The message names it.
    *
    * @generated from enum value: INVALID_ARGUMENT = 1;
    */
   INVALID_ARGUMENT = 1,
 
   /**
-   * Not a topic's name: 1 to 249 of letters, digits, `.`, `_` and `-`.
+   * A topic name must have 1 to 249 letters, digits, `.`, `_` or `-`, and start with a letter or
+   * digit.
    *
    * @generated from enum value: INVALID_TOPIC_NAME = 2;
    */
   INVALID_TOPIC_NAME = 2,
 
   /**
-   * Not a cursor of this topic. Begin at a start position, or with a cursor as it was given out.
+   * The cursor is malformed or belongs to another topic. Use an unmodified cursor or a start
+   * position.
    *
    * @generated from enum value: INVALID_CURSOR = 3;
    */
   INVALID_CURSOR = 3,
 
   /**
-   * The cursor lies behind the end of the topic: it is of another one, or of data that a restore did not bring back. Begin at a start position, or at `nearest_cursor` of the metadata.
+   * The cursor is past the end of the topic. It belongs to another topic, or to data that was not
+   * restored. Use a start position, or `nearest_cursor` from the error's metadata.
    *
    * @generated from enum value: BEYOND_END = 4;
    */
   BEYOND_END = 4,
 
   /**
-   * The range does not exist. Ask for the topic's ranges again.
+   * The range does not exist. Refresh the topic's ranges.
    *
    * @generated from enum value: UNKNOWN_RANGE = 5;
    */
   UNKNOWN_RANGE = 5,
 
   /**
-   * A batch is damaged, or not in Malachi's format. Build it again.
+   * A batch is corrupt or not in Malachi's format. Rebuild it.
    *
    * @generated from enum value: INVALID_BATCH = 6;
    */
   INVALID_BATCH = 6,
 
   /**
-   * A record is not of the form that it must have. The message names it.
+   * A record is malformed. The message names it.
    *
    * @generated from enum value: INVALID_RECORD = 7;
    */
   INVALID_RECORD = 7,
 
   /**
-   * A JSON number would lose digits. Send the value as text.
+   * A JSON number would lose precision. Send the value as text.
    *
    * @generated from enum value: INVALID_JSON_NUMBER = 8;
    */
   INVALID_JSON_NUMBER = 8,
 
   /**
-   * More than the limit that the message and the metadata name. Send less at once.
+   * The request exceeds the limit that the message names. Retrying it unchanged does not help.
    *
    * @generated from enum value: LIMIT_EXCEEDED = 9;
    */
   LIMIT_EXCEEDED = 9,
 
   /**
-   * A batch is compressed in a way that this server does not know. Use none, s2 or zstd.
+   * The compression codec is not supported. Use none, s2 or zstd.
    *
    * @generated from enum value: UNKNOWN_CODEC = 10;
    */
   UNKNOWN_CODEC = 10,
 
   /**
-   * No topic of that name. Create it.
+   * The topic does not exist. Create it first.
    *
    * @generated from enum value: TOPIC_NOT_FOUND = 20;
    */
   TOPIC_NOT_FOUND = 20,
 
   /**
-   * There is a topic of that name. Take another one, or use that one.
+   * A topic with this name already exists.
    *
    * @generated from enum value: TOPIC_EXISTS = 21;
    */
   TOPIC_EXISTS = 21,
 
   /**
-   * Somebody else has changed it, or its state does not allow this. Read it again, and decide.
+   * The resource was changed concurrently, or its state does not allow the operation. Read it again
+   * before you retry.
    *
    * @generated from enum value: CONFLICT = 22;
    */
   CONFLICT = 22,
 
   /**
-   * No such segment in the topic: retention may have deleted it.
+   * The segment does not exist. Retention may have deleted it.
    *
    * @generated from enum value: SEGMENT_NOT_FOUND = 23;
    */
   SEGMENT_NOT_FOUND = 23,
 
   /**
-   * No such range in the topic.
+   * The topic has no such range.
    *
    * @generated from enum value: RANGE_NOT_FOUND = 24;
    */
   RANGE_NOT_FOUND = 24,
 
   /**
-   * No such broker in the cluster.
+   * The cluster has no such broker.
    *
    * @generated from enum value: BROKER_NOT_FOUND = 25;
    */
   BROKER_NOT_FOUND = 25,
 
   /**
-   * No policy of that name. Create it.
+   * The policy does not exist. Create it first.
    *
    * @generated from enum value: POLICY_NOT_FOUND = 26;
    */
   POLICY_NOT_FOUND = 26,
 
   /**
-   * The topic is bound to a policy that does not exist, so its first segment cannot be opened. Bind it to another, or create that one.
+   * The topic's policy does not exist, so its first segment cannot be opened. Create the policy, or
+   * bind the topic to another.
    *
    * @generated from enum value: POLICY_UNRESOLVED = 27;
    */
   POLICY_UNRESOLVED = 27,
 
   /**
-   * The topic has no consumer group of that name. Join it, or reset it to a place.
+   * The consumer group does not exist. A join or a reset creates it.
    *
    * @generated from enum value: GROUP_NOT_FOUND = 28;
    */
   GROUP_NOT_FOUND = 28,
 
   /**
-   * A part of the cluster does not answer. Nothing was done, unless the outcome is said to be unknown.
+   * Part of the cluster is unreachable. The call had no effect, unless `outcome_unknown` is set.
    *
    * @generated from enum value: UNAVAILABLE = 40;
    */
   UNAVAILABLE = 40,
 
   /**
-   * Too few copies confirmed the write in time. It may be in the log.
+   * Too few replicas acknowledged the write in time. It may have been stored.
    *
    * @generated from enum value: NO_QUORUM = 41;
    */
   NO_QUORUM = 41,
 
   /**
-   * The range has moved to another broker meanwhile.
+   * The range has moved to another broker.
    *
    * @generated from enum value: STALE_ROUTE = 42;
    */
   STALE_ROUTE = 42,
 
   /**
-   * The broker has as much work as it takes at once.
+   * The broker is at capacity. Back off and retry.
    *
    * @generated from enum value: OVERLOADED = 43;
    */
   OVERLOADED = 43,
 
   /**
-   * No broker that may hold the range has room. Add disk space, or shorten retention. Reads go on.
+   * No eligible broker has free disk space. Add space or shorten retention. Reads continue.
    *
    * @generated from enum value: DISK_FULL = 44;
    */
   DISK_FULL = 44,
 
   /**
-   * The broker's disk has failed. Others take over; see its log.
+   * The broker's disk has failed, and its ranges are failing over. See its log.
    *
    * @generated from enum value: STORAGE_FAILED = 45;
    */
   STORAGE_FAILED = 45,
 
   /**
-   * The broker is being stopped. Another one serves.
+   * The broker is shutting down. Use another broker.
    *
    * @generated from enum value: SHUTTING_DOWN = 46;
    */
   SHUTTING_DOWN = 46,
 
   /**
-   * The time that the caller gave was over.
+   * The call's deadline expired.
    *
    * @generated from enum value: DEADLINE = 47;
    */
   DEADLINE = 47,
 
   /**
-   * The range waits for something that the message names; `malachi range list --blocked` lists all of them.
+   * The range is not accepting writes. The message and `malachi range list --blocked` give the
+   * cause.
    *
    * @generated from enum value: RANGE_BLOCKED = 48;
    */
   RANGE_BLOCKED = 48,
 
   /**
-   * The `Malachi-Cluster` header of the request names another cluster than this broker's. Nothing was done. Use another broker.
+   * The `Malachi-Cluster` header names a different cluster. The call had no effect. Use another
+   * broker.
    *
    * @generated from enum value: WRONG_CLUSTER = 49;
    */
   WRONG_CLUSTER = 49,
 
   /**
-   * The cursor lies before data that was lost, and the caller asked to fail there. Go on without `fail_on_gap`.
+   * Records after the cursor were lost, and `fail_on_gap` is set. Unset it to skip the gap.
    *
    * @generated from enum value: DATA_LOST = 60;
    */
   DATA_LOST = 60,
 
   /**
-   * The cursor lies before data that retention has deleted, and the caller asked to fail there. Go on without `fail_on_gap`.
+   * Retention deleted records after the cursor, and `fail_on_gap` is set. Unset it to skip the gap.
    *
    * @generated from enum value: DATA_TRIMMED = 61;
    */
   DATA_TRIMMED = 61,
 
   /**
-   * No copy of the data verifies. See `malachi segment verify` and `malachi segment resolve`.
+   * No replica of the data is intact. See `malachi segment verify` and `malachi segment resolve`.
    *
    * @generated from enum value: DATA_CORRUPT = 62;
    */
   DATA_CORRUPT = 62,
 
   /**
-   * The producer has written a newer batch to the range already, so this one came too late. Nothing was written.
+   * The range already has a newer batch from this producer. Nothing was written.
    *
    * @generated from enum value: STALE_SEQUENCE = 80;
    */
   STALE_SEQUENCE = 80,
 
   /**
-   * Another program goes on under the producer's id, in a newer epoch. Nothing was written.
+   * The producer ID is in use with a newer epoch. Nothing was written.
    *
    * @generated from enum value: FENCED_PRODUCER = 81;
    */
   FENCED_PRODUCER = 81,
 
   /**
-   * A part of the batch may be in the log already. Brokers cut it by themselves: send it again as it is.
+   * Internal: part of a retried batch may already be stored. The broker handles this by splitting
+   * the batch, so clients do not receive it.
    *
    * @generated from enum value: RESPLIT = 82;
    */
   RESPLIT = 82,
 
   /**
-   * The group does not have this member: it has left, was silent for its session, or another one has taken its place. Join again.
+   * The member left the group, timed out or was replaced. Discard uncommitted work and join again.
    *
    * @generated from enum value: MEMBER_GONE = 90;
    */
   MEMBER_GONE = 90,
 
   /**
-   * The range is not this member's. Nothing was changed. Commit with the cursor of the last page.
+   * The member does not own the range. Nothing was committed. Commit with the cursor of the last
+   * page.
    *
    * @generated from enum value: NOT_OWNER = 91;
    */
   NOT_OWNER = 91,
 
   /**
-   * The group has members. Stop them, or force it.
+   * The group has active members. Stop them, or set `force`.
    *
    * @generated from enum value: GROUP_HAS_MEMBERS = 92;
    */
   GROUP_HAS_MEMBERS = 92,
 
   /**
-   * A fault of the server. Its log has the details, under the request's id.
+   * Internal error. Search the broker's log for the request ID.
    *
    * @generated from enum value: INTERNAL = 100;
    */
   INTERNAL = 100,
 
   /**
-   * This server does not have the call. It may be older than the caller.
+   * The broker does not implement the call. It may be older than the client.
    *
    * @generated from enum value: UNIMPLEMENTED = 101;
    */

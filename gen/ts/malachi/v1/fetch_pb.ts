@@ -19,7 +19,7 @@ export const file_malachi_v1_fetch: GenFile = /*@__PURE__*/
   fileDesc("ChZtYWxhY2hpL3YxL2ZldGNoLnByb3RvEgptYWxhY2hpLnYxImcKDVN0YXJ0UG9zaXRpb24SEgoIZWFybGllc3QYASABKAhIABIQCgZsYXRlc3QYAiABKAhIABIqCgR0aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcEgAQgQKAmF0IvABCgxGZXRjaFJlcXVlc3QSDQoFdG9waWMYASABKAkSDgoGY3Vyc29yGAIgASgJEigKBXN0YXJ0GAMgASgLMhkubWFsYWNoaS52MS5TdGFydFBvc2l0aW9uEhMKC21heF9yZWNvcmRzGAQgASgFEhEKCW1heF9ieXRlcxgFIAEoBRIPCgd3YWl0X21zGAYgASgFEiYKCGVuY29kaW5nGAcgASgOMhQubWFsYWNoaS52MS5FbmNvZGluZxITCgtmYWlsX29uX2dhcBgIIAEoCBIUCgx3YW50X2F0X3RhaWwYCSABKAgSCwoDZW5kGAogASgJIsMBCg1GZXRjaFJlc3BvbnNlEioKB3JlY29yZHMYASADKAsyGS5tYWxhY2hpLnYxLkZldGNoZWRSZWNvcmQSJQoHYmF0Y2hlcxgCIAMoCzIULm1hbGFjaGkudjEuUmF3QmF0Y2gSDgoGY3Vyc29yGAMgASgJEh0KBGdhcHMYBCADKAsyDy5tYWxhY2hpLnYxLkdhcBIUCgdhdF90YWlsGAUgASgISACIAQESDgoGc2VydmVyGAYgASgJQgoKCF9hdF90YWlsIuEBCg1GZXRjaGVkUmVjb3JkEiAKA2tleRgBIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIiCgV2YWx1ZRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIjCgdoZWFkZXJzGAMgAygLMhIubWFsYWNoaS52MS5IZWFkZXISKAoEdGltZRgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLwoLYXBwZW5kX3RpbWUYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgoKAmlkGAYgASgJIi4KCFJhd0JhdGNoEgwKBGRhdGEYASABKAwSFAoMc2tpcF9yZWNvcmRzGAIgASgFItYBChBTdWJzY3JpYmVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg4KBmN1cnNvchgCIAEoCRIoCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhImCghlbmNvZGluZxgEIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSEwoLbWF4X3JlY29yZHMYBSABKAUSEQoJbWF4X2J5dGVzGAYgASgFEhMKC2ZhaWxfb25fZ2FwGAcgASgIEhQKDGhlYXJ0YmVhdF9tcxgIIAEoBSJPChFTdWJzY3JpYmVSZXNwb25zZRInCgRwYWdlGAEgASgLMhkubWFsYWNoaS52MS5GZXRjaFJlc3BvbnNlEhEKCWhlYXJ0YmVhdBgCIAEoCCKaAQoQR2V0Q3Vyc29yUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIoCgVzdGFydBgCIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhIOCgZjdXJzb3IYAyABKAkSKAoJZGVsaXZlcmVkGAQgAygLMhUubWFsYWNoaS52MS5EZWxpdmVyZWQSEwoLYWxsb3dfc3RhbGUYBSABKAgiQAoJRGVsaXZlcmVkEiMKBXNsaWNlGAEgASgLMhQubWFsYWNoaS52MS5LZXlTbGljZRIOCgZvZmZzZXQYAiABKAQiNAoRR2V0Q3Vyc29yUmVzcG9uc2USDgoGY3Vyc29yGAEgASgJEg8KB3NlcnZlcnMYAiADKAky7AEKDEZldGNoU2VydmljZRJBCgVGZXRjaBIYLm1hbGFjaGkudjEuRmV0Y2hSZXF1ZXN0GhkubWFsYWNoaS52MS5GZXRjaFJlc3BvbnNlIgOQAgESSgoJU3Vic2NyaWJlEhwubWFsYWNoaS52MS5TdWJzY3JpYmVSZXF1ZXN0Gh0ubWFsYWNoaS52MS5TdWJzY3JpYmVSZXNwb25zZTABEk0KCUdldEN1cnNvchIcLm1hbGFjaGkudjEuR2V0Q3Vyc29yUmVxdWVzdBodLm1hbGFjaGkudjEuR2V0Q3Vyc29yUmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common, file_malachi_v1_produce]);
 
 /**
- * Where an empty cursor begins. Nothing set means earliest.
+ * A position at which to start reading. The default is earliest.
  *
  * @generated from message malachi.v1.StartPosition
  */
@@ -29,12 +29,16 @@ export type StartPosition = Message<"malachi.v1.StartPosition"> & {
    */
   at: {
     /**
+     * The oldest retained record.
+     *
      * @generated from field: bool earliest = 1;
      */
     value: boolean;
     case: "earliest";
   } | {
     /**
+     * The end of the topic: only new records are read.
+     *
      * @generated from field: bool latest = 2;
      */
     value: boolean;
@@ -62,64 +66,72 @@ export const StartPositionSchema: GenMessage<StartPosition> = /*@__PURE__*/
  */
 export type FetchRequest = Message<"malachi.v1.FetchRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
-   * Opaque. Empty: begin at `start`.
+   * Cursor from an earlier response; empty uses `start`.
    *
    * @generated from field: string cursor = 2;
    */
   cursor: string;
 
   /**
+   * Start position, used if `cursor` is empty.
+   *
    * @generated from field: malachi.v1.StartPosition start = 3;
    */
   start?: StartPosition | undefined;
 
   /**
-   * 0 means 1000; at most 100000. With RAW it is counted in whole batches' records and at least one batch comes.
+   * Maximum records per page, up to 100000; 0 means 1000. RAW returns whole batches, and at least
+   * one.
    *
    * @generated from field: int32 max_records = 4;
    */
   maxRecords: number;
 
   /**
-   * Of payload. 0 means 1 MiB; at most 8 MiB. At least one record comes if there is one, whatever its size.
+   * Maximum payload bytes per page, up to 8 MiB; 0 means 1 MiB. The first record is returned
+   * whatever its size.
    *
    * @generated from field: int32 max_bytes = 5;
    */
   maxBytes: number;
 
   /**
-   * Wait up to so long for the first record. 0: do not wait. At most 60000.
+   * Long poll: wait this long for the first record, up to 60000. 0 returns immediately.
    *
    * @generated from field: int32 wait_ms = 6;
    */
   waitMs: number;
 
   /**
+   * Form of the returned payloads.
+   *
    * @generated from field: malachi.v1.Encoding encoding = 7;
    */
   encoding: Encoding;
 
   /**
-   * Fail with DATA_TRIMMED or DATA_LOST instead of moving on over a gap.
+   * Fail with DATA_TRIMMED or DATA_LOST instead of skipping a gap.
    *
    * @generated from field: bool fail_on_gap = 8;
    */
   failOnGap: boolean;
 
   /**
-   * If the page is empty, find out whether the cursor stands at the end of everything acknowledged.
+   * If the page is empty, report `at_tail`.
    *
    * @generated from field: bool want_at_tail = 9;
    */
   wantAtTail: boolean;
 
   /**
-   * A cursor at which the topic is taken to end, whatever has been written since. Batches are not cut there. Empty: read what there is.
+   * Optional cursor at which to stop reading. Batches are not split at this position.
    *
    * @generated from field: string end = 10;
    */
@@ -138,40 +150,43 @@ export const FetchRequestSchema: GenMessage<FetchRequest> = /*@__PURE__*/
  */
 export type FetchResponse = Message<"malachi.v1.FetchResponse"> & {
   /**
-   * In the order of each key; no order is promised between keys.
+   * Ordered per key. There is no order between keys.
    *
    * @generated from field: repeated malachi.v1.FetchedRecord records = 1;
    */
   records: FetchedRecord[];
 
   /**
-   * With RAW: whole batches, of which a reader leaves out the first `skip_records`. Who stops within a page makes a cursor for that: see GetCursor.
+   * Set instead of `records` with RAW. Use GetCursor for a position inside the page.
    *
    * @generated from field: repeated malachi.v1.RawBatch batches = 2;
    */
   batches: RawBatch[];
 
   /**
-   * Always set: where the next Fetch begins.
+   * Cursor for the next call. Always set.
    *
    * @generated from field: string cursor = 3;
    */
   cursor: string;
 
   /**
+   * Records that this page skipped because they no longer exist.
+   *
    * @generated from field: repeated malachi.v1.Gap gaps = 4;
    */
   gaps: Gap[];
 
   /**
-   * Set only if asked for and known. With `end` it says whether that place is reached.
+   * Whether the cursor has reached the end of all acknowledged records, or `end`. Set only if
+   * requested and known.
    *
    * @generated from field: optional bool at_tail = 5;
    */
   atTail?: boolean | undefined;
 
   /**
-   * Base URL of the broker that takes the records of most ranges that are read, if that is another one than was asked: going there saves a hop. Advisory.
+   * Routing hint: base URL of the primary of most ranges read, if it is another broker.
    *
    * @generated from field: string server = 6;
    */
@@ -205,20 +220,22 @@ export type FetchedRecord = Message<"malachi.v1.FetchedRecord"> & {
   headers: Header[];
 
   /**
+   * Producer timestamp.
+   *
    * @generated from field: google.protobuf.Timestamp time = 4;
    */
   time?: Timestamp | undefined;
 
   /**
-   * When the primary took the record: what `start.time` and retention count by.
+   * When the primary appended the record. `start.time` refers to this time.
    *
    * @generated from field: google.protobuf.Timestamp append_time = 5;
    */
   appendTime?: Timestamp | undefined;
 
   /**
-   * Which record this is, within its topic: the same each time that it is read, and of each copy that a producer with an id has stored by sending it again. A
-   * reader that remembers it can drop what comes twice. Opaque.
+   * Opaque ID within the topic, for deduplication by consumers. It is the same on every read, and
+   * for duplicates from the retries of an idempotent producer.
    *
    * @generated from field: string id = 6;
    */
@@ -244,7 +261,7 @@ export type RawBatch = Message<"malachi.v1.RawBatch"> & {
   data: Uint8Array;
 
   /**
-   * Records of the batch to leave out at its front, because an earlier page delivered them.
+   * Number of leading records to skip, because an earlier page delivered them.
    *
    * @generated from field: int32 skip_records = 2;
    */
@@ -263,44 +280,56 @@ export const RawBatchSchema: GenMessage<RawBatch> = /*@__PURE__*/
  */
 export type SubscribeRequest = Message<"malachi.v1.SubscribeRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
+   * Cursor from an earlier page; empty uses `start`.
+   *
    * @generated from field: string cursor = 2;
    */
   cursor: string;
 
   /**
+   * Start position, used if `cursor` is empty.
+   *
    * @generated from field: malachi.v1.StartPosition start = 3;
    */
   start?: StartPosition | undefined;
 
   /**
+   * Form of the returned payloads.
+   *
    * @generated from field: malachi.v1.Encoding encoding = 4;
    */
   encoding: Encoding;
 
   /**
-   * Largest page: as in Fetch.
+   * Maximum records per page, as in FetchRequest.
    *
    * @generated from field: int32 max_records = 5;
    */
   maxRecords: number;
 
   /**
+   * Maximum payload bytes per page, as in FetchRequest.
+   *
    * @generated from field: int32 max_bytes = 6;
    */
   maxBytes: number;
 
   /**
+   * Fail with DATA_TRIMMED or DATA_LOST instead of skipping a gap.
+   *
    * @generated from field: bool fail_on_gap = 7;
    */
   failOnGap: boolean;
 
   /**
-   * Milliseconds between heartbeats when nothing arrives; 0 means 10000; 100 to 60000.
+   * Heartbeat interval while idle, 100 to 60000; 0 means 10000.
    *
    * @generated from field: int32 heartbeat_ms = 8;
    */
@@ -319,13 +348,15 @@ export const SubscribeRequestSchema: GenMessage<SubscribeRequest> = /*@__PURE__*
  */
 export type SubscribeResponse = Message<"malachi.v1.SubscribeResponse"> & {
   /**
-   * A page, or an empty one as heartbeat. `cursor` is always set: resume from it.
+   * The next page. Use its cursor to resume after a disconnect.
    *
    * @generated from field: malachi.v1.FetchResponse page = 1;
    */
   page?: FetchResponse | undefined;
 
   /**
+   * True if the page is an empty heartbeat.
+   *
    * @generated from field: bool heartbeat = 2;
    */
   heartbeat: boolean;
@@ -343,33 +374,37 @@ export const SubscribeResponseSchema: GenMessage<SubscribeResponse> = /*@__PURE_
  */
 export type GetCursorRequest = Message<"malachi.v1.GetCursorRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
+   * Start position, used if `cursor` is empty.
+   *
    * @generated from field: malachi.v1.StartPosition start = 2;
    */
   start?: StartPosition | undefined;
 
   /**
-   * Empty: begin at `start`.
+   * Cursor to advance by `delivered`; empty uses `start`.
    *
    * @generated from field: string cursor = 3;
    */
   cursor: string;
 
   /**
-   * What a reader of RAW has had of the page behind `cursor`. The answer is the place behind that: from there nothing comes twice, and only gaps in what it has not had
-   * are told.
+   * The consumed part of the RAW page that starts at `cursor`. The returned cursor is after those
+   * records and their gaps.
    *
    * @generated from field: repeated malachi.v1.Delivered delivered = 4;
    */
   delivered: Delivered[];
 
   /**
-   * Resolve `earliest` or a past time from this broker's cached metadata. Use it as a last resort when the metadata has
-   * no quorum: the cursor may belong to a topic that has been deleted since.
+   * Resolve `earliest` or a past time from this broker's cached metadata. Use it as a last resort
+   * when the metadata has no quorum: the cursor may belong to a topic that has been deleted since.
    *
    * @generated from field: bool allow_stale = 5;
    */
@@ -384,17 +419,21 @@ export const GetCursorRequestSchema: GenMessage<GetCursorRequest> = /*@__PURE__*
   messageDesc(file_malachi_v1_fetch, 7);
 
 /**
- * Delivered says that of the batches whose headers name this slice everything below an offset was read.
+ * Progress within a partly consumed RAW page.
  *
  * @generated from message malachi.v1.Delivered
  */
 export type Delivered = Message<"malachi.v1.Delivered"> & {
   /**
+   * The slice in the headers of the consumed batches.
+   *
    * @generated from field: malachi.v1.KeySlice slice = 1;
    */
   slice?: KeySlice | undefined;
 
   /**
+   * All records of those batches below this offset were consumed.
+   *
    * @generated from field: uint64 offset = 2;
    */
   offset: bigint;
@@ -417,7 +456,7 @@ export type GetCursorResponse = Message<"malachi.v1.GetCursorResponse"> & {
   cursor: string;
 
   /**
-   * Base URLs of the brokers: as in GetRoutesResponse.
+   * Base URLs of the brokers, as in GetRoutesResponse.
    *
    * @generated from field: repeated string servers = 2;
    */
@@ -432,13 +471,13 @@ export const GetCursorResponseSchema: GenMessage<GetCursorResponse> = /*@__PURE_
   messageDesc(file_malachi_v1_fetch, 9);
 
 /**
- * Reading by opaque cursor.
+ * FetchService reads topics by cursor, without a consumer group.
  *
  * @generated from service malachi.v1.FetchService
  */
 export const FetchService: GenService<{
   /**
-   * Fetch returns what follows the cursor, and the next cursor. Pass the empty cursor to begin at `start`.
+   * Fetch returns a page of records after the cursor, and the next cursor.
    *
    * @generated from rpc malachi.v1.FetchService.Fetch
    */
@@ -448,7 +487,7 @@ export const FetchService: GenService<{
     output: typeof FetchResponseSchema;
   },
   /**
-   * Subscribe streams what follows the cursor as it arrives, with a heartbeat when there is nothing.
+   * Subscribe streams pages as records are committed, and heartbeats while the topic is idle.
    *
    * @generated from rpc malachi.v1.FetchService.Subscribe
    */
@@ -458,7 +497,7 @@ export const FetchService: GenService<{
     output: typeof SubscribeResponseSchema;
   },
   /**
-   * GetCursor makes a cursor at a place without reading.
+   * GetCursor returns the cursor for a position without reading records.
    *
    * @generated from rpc malachi.v1.FetchService.GetCursor
    */

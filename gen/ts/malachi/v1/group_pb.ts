@@ -25,92 +25,107 @@ export const file_malachi_v1_group: GenFile = /*@__PURE__*/
  */
 export type PollRequest = Message<"malachi.v1.PollRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
-   * 1 to 249 of letters, digits, `.`, `_` and `-`.
+   * Consumer group name: 1 to 249 letters, digits, `.`, `_` or `-`, starting with a letter or
+   * digit.
    *
    * @generated from field: string group = 2;
    */
   group: string;
 
   /**
-   * Empty: join.
+   * Member ID from an earlier response; empty joins the group.
    *
    * @generated from field: string member = 3;
    */
   member: string;
 
   /**
-   * Of the last page. Empty: go on where the group is.
+   * Cursor of the previous page; empty resumes at the committed position.
    *
    * @generated from field: string cursor = 4;
    */
   cursor: string;
 
   /**
-   * Up to where records are worked off, if that is not all before `cursor`: the cursor of an earlier page.
+   * Cursor to commit instead of `cursor`, if the member has fetched more than it has processed.
    *
    * @generated from field: string worked = 5;
    */
   worked: string;
 
   /**
-   * What of the page behind `worked` is worked off, too.
+   * Additional records to commit from the partly processed page that starts at `worked`.
    *
    * @generated from field: repeated malachi.v1.Delivered delivered = 6;
    */
   delivered: Delivered[];
 
   /**
-   * Joining: see JoinRequest.
+   * When joining: the start position of a new group.
    *
    * @generated from field: malachi.v1.StartPosition start = 7;
    */
   start?: StartPosition | undefined;
 
   /**
+   * When joining: the static member name, as in JoinRequest.
+   *
    * @generated from field: string name = 8;
    */
   name: string;
 
   /**
+   * When joining: the session timeout, as in JoinRequest.
+   *
    * @generated from field: int32 session_ms = 9;
    */
   sessionMs: number;
 
   /**
-   * As in FetchRequest. `wait_ms` is at most 10000, and at most a third of the session.
+   * Maximum records per page, as in FetchRequest.
    *
    * @generated from field: int32 max_records = 10;
    */
   maxRecords: number;
 
   /**
+   * Maximum payload bytes per page, as in FetchRequest.
+   *
    * @generated from field: int32 max_bytes = 11;
    */
   maxBytes: number;
 
   /**
+   * Long poll time: at most 10000, and at most a third of the session timeout.
+   *
    * @generated from field: int32 wait_ms = 12;
    */
   waitMs: number;
 
   /**
+   * Form of the returned payloads.
+   *
    * @generated from field: malachi.v1.Encoding encoding = 13;
    */
   encoding: Encoding;
 
   /**
+   * Fail with DATA_TRIMMED or DATA_LOST instead of skipping a gap.
+   *
    * @generated from field: bool fail_on_gap = 14;
    */
   failOnGap: boolean;
 
   /**
-   * If the page is empty, find out whether the member has read all of its ranges. A member without ranges is at
-   * the tail only when the whole group has committed that far.
+   * If the page is empty, find out whether the member has read all of its ranges. A member without
+   * ranges is at the tail only when the whole group has committed that far.
    *
    * @generated from field: bool want_at_tail = 15;
    */
@@ -143,26 +158,29 @@ export const PollRequestSchema: GenMessage<PollRequest> = /*@__PURE__*/
  */
 export type PollResponse = Message<"malachi.v1.PollResponse"> & {
   /**
-   * For the next calls.
+   * Member ID for later calls.
    *
    * @generated from field: string member = 1;
    */
   member: string;
 
   /**
-   * A page as of Fetch. The one of a call that joins is empty.
+   * The next page. It is empty for a call that joins.
    *
    * @generated from field: malachi.v1.FetchResponse page = 2;
    */
   page?: FetchResponse | undefined;
 
   /**
+   * The member's current assignment.
+   *
    * @generated from field: malachi.v1.Assignment assignment = 3;
    */
   assignment?: Assignment | undefined;
 
   /**
-   * Records may be worked on until so long after this call was sent. Behind that, without another answer, they may be somebody else's.
+   * The member owns its ranges for this long after it sent the request. Stop processing then,
+   * unless a later response has extended the lease.
    *
    * @generated from field: int32 alive_ms = 4;
    */
@@ -176,7 +194,8 @@ export type PollResponse = Message<"malachi.v1.PollResponse"> & {
   endApplied: boolean;
 
   /**
-   * The member has read past a split or merge. The group can assign the new ranges after its next commit.
+   * The member has read past a split or merge. The group can assign the new ranges after its next
+   * commit.
    *
    * @generated from field: bool split_pending = 6;
    */
@@ -191,20 +210,20 @@ export const PollResponseSchema: GenMessage<PollResponse> = /*@__PURE__*/
   messageDesc(file_malachi_v1_group, 1);
 
 /**
- * What a member has of its group's topic.
+ * The ranges that a group member owns.
  *
  * @generated from message malachi.v1.Assignment
  */
 export type Assignment = Message<"malachi.v1.Assignment"> & {
   /**
-   * Rises whenever ranges change hands in the group.
+   * Increases with every rebalance of the group.
    *
    * @generated from field: uint64 generation = 1;
    */
   generation: bigint;
 
   /**
-   * Rises with every change of the group.
+   * Increases with every change to the group.
    *
    * @generated from field: uint64 version = 2;
    */
@@ -216,21 +235,21 @@ export type Assignment = Message<"malachi.v1.Assignment"> & {
   ranges: AssignedRange[];
 
   /**
-   * How many members the group has.
+   * Number of members in the group.
    *
    * @generated from field: int32 members = 4;
    */
   members: number;
 
   /**
-   * How many ranges the member gets once others have given them up.
+   * Number of ranges that the member will get when their owners release them.
    *
    * @generated from field: int32 coming = 5;
    */
   coming: number;
 
   /**
-   * Others wait until the member has said that what it has had of some range is worked off: it is to change hands, or was merged with theirs.
+   * A rebalance or a merge is waiting for this member to commit the records it has fetched.
    *
    * @generated from field: bool commit_wanted = 6;
    */
@@ -249,17 +268,22 @@ export const AssignmentSchema: GenMessage<Assignment> = /*@__PURE__*/
  */
 export type AssignedRange = Message<"malachi.v1.AssignedRange"> & {
   /**
+   * Range ID.
+   *
    * @generated from field: string range = 1;
    */
   range: string;
 
   /**
+   * The part of the keyspace that this entry covers.
+   *
    * @generated from field: malachi.v1.KeySlice slice = 2;
    */
   slice?: KeySlice | undefined;
 
   /**
-   * Another member is to have it. Nothing of it comes any more, and it changes hands once what came is worked off.
+   * The range is being revoked. It yields no more records, and is reassigned once the fetched
+   * records are committed.
    *
    * @generated from field: bool leaving = 3;
    */
@@ -278,32 +302,37 @@ export const AssignedRangeSchema: GenMessage<AssignedRange> = /*@__PURE__*/
  */
 export type JoinRequest = Message<"malachi.v1.JoinRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
+   * Consumer group name.
+   *
    * @generated from field: string group = 2;
    */
   group: string;
 
   /**
-   * Where the group begins, if this makes it. Nothing set means earliest.
+   * Start position if the join creates the group. The default is earliest.
    *
    * @generated from field: malachi.v1.StartPosition start = 3;
    */
   start?: StartPosition | undefined;
 
   /**
-   * The reader's own name, for people. Joining under the name of a member takes its place at once: for a reader that was started again. Two readers of one
-   * name end each other.
+   * Optional static member name. A join immediately replaces the member with the same name, so
+   * running consumers need distinct names.
    *
    * @generated from field: string name = 4;
    */
   name: string;
 
   /**
-   * After so long without a call a member is taken for dead. 1000 to 600000; 0 means 30000.
+   * Session timeout: a member without a heartbeat for this long is removed. 1000 to 600000; 0 means
+   * 30000.
    *
    * @generated from field: int32 session_ms = 5;
    */
@@ -322,23 +351,29 @@ export const JoinRequestSchema: GenMessage<JoinRequest> = /*@__PURE__*/
  */
 export type JoinResponse = Message<"malachi.v1.JoinResponse"> & {
   /**
+   * Member ID for later calls.
+   *
    * @generated from field: string member = 1;
    */
   member: string;
 
   /**
-   * Where the member begins.
+   * Cursor for the first Poll.
    *
    * @generated from field: string cursor = 2;
    */
   cursor: string;
 
   /**
+   * The member's current assignment.
+   *
    * @generated from field: malachi.v1.Assignment assignment = 3;
    */
   assignment?: Assignment | undefined;
 
   /**
+   * Lease on the member's ranges, as in PollResponse.
+   *
    * @generated from field: int32 alive_ms = 4;
    */
   aliveMs: number;
@@ -356,16 +391,22 @@ export const JoinResponseSchema: GenMessage<JoinResponse> = /*@__PURE__*/
  */
 export type HeartbeatRequest = Message<"malachi.v1.HeartbeatRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
+   * Consumer group name.
+   *
    * @generated from field: string group = 2;
    */
   group: string;
 
   /**
+   * Member ID from Join or Poll.
+   *
    * @generated from field: string member = 3;
    */
   member: string;
@@ -383,11 +424,15 @@ export const HeartbeatRequestSchema: GenMessage<HeartbeatRequest> = /*@__PURE__*
  */
 export type HeartbeatResponse = Message<"malachi.v1.HeartbeatResponse"> & {
   /**
+   * The member's current assignment.
+   *
    * @generated from field: malachi.v1.Assignment assignment = 1;
    */
   assignment?: Assignment | undefined;
 
   /**
+   * Lease on the member's ranges, as in PollResponse.
+   *
    * @generated from field: int32 alive_ms = 2;
    */
   aliveMs: number;
@@ -405,36 +450,44 @@ export const HeartbeatResponseSchema: GenMessage<HeartbeatResponse> = /*@__PURE_
  */
 export type CommitRequest = Message<"malachi.v1.CommitRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
+   * Consumer group name.
+   *
    * @generated from field: string group = 2;
    */
   group: string;
 
   /**
+   * Member ID from Join or Poll.
+   *
    * @generated from field: string member = 3;
    */
   member: string;
 
   /**
+   * Cursor of the last completely processed page.
+   *
    * @generated from field: string cursor = 4;
    */
   cursor: string;
 
   /**
-   * The processed records of the page after the cursor.
-   * An offset beyond the end of its range fails with BEYOND_END.
+   * The processed records of the page after the cursor. An offset beyond the end of its range fails
+   * with BEYOND_END.
    *
    * @generated from field: repeated malachi.v1.Delivered delivered = 5;
    */
   delivered: Delivered[];
 
   /**
-   * Optional: the cursor returned with the page that `delivered` refers to. With it, the broker can check the
-   * offsets without asking each range's primary.
+   * Optional: the cursor returned with the page that `delivered` refers to. With it, the broker can
+   * check the offsets without asking each range's primary.
    *
    * @generated from field: string fetched = 6;
    */
@@ -453,11 +506,15 @@ export const CommitRequestSchema: GenMessage<CommitRequest> = /*@__PURE__*/
  */
 export type CommitResponse = Message<"malachi.v1.CommitResponse"> & {
   /**
+   * The member's current assignment.
+   *
    * @generated from field: malachi.v1.Assignment assignment = 1;
    */
   assignment?: Assignment | undefined;
 
   /**
+   * Lease on the member's ranges, as in PollResponse.
+   *
    * @generated from field: int32 alive_ms = 2;
    */
   aliveMs: number;
@@ -475,28 +532,36 @@ export const CommitResponseSchema: GenMessage<CommitResponse> = /*@__PURE__*/
  */
 export type LeaveRequest = Message<"malachi.v1.LeaveRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
+   * Consumer group name.
+   *
    * @generated from field: string group = 2;
    */
   group: string;
 
   /**
+   * Member ID from Join or Poll.
+   *
    * @generated from field: string member = 3;
    */
   member: string;
 
   /**
-   * Up to where records are worked off. Empty: as was said last.
+   * Cursor to commit before leaving; empty keeps the last commit.
    *
    * @generated from field: string cursor = 4;
    */
   cursor: string;
 
   /**
+   * The processed records of the page after `cursor`.
+   *
    * @generated from field: repeated malachi.v1.Delivered delivered = 5;
    */
   delivered: Delivered[];
@@ -534,16 +599,22 @@ export const LeaveResponseSchema: GenMessage<LeaveResponse> = /*@__PURE__*/
  */
 export type GetAssignmentRequest = Message<"malachi.v1.GetAssignmentRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
+   * Consumer group name.
+   *
    * @generated from field: string group = 2;
    */
   group: string;
 
   /**
+   * Member ID from Join or Poll.
+   *
    * @generated from field: string member = 3;
    */
   member: string;
@@ -561,6 +632,8 @@ export const GetAssignmentRequestSchema: GenMessage<GetAssignmentRequest> = /*@_
  */
 export type GetAssignmentResponse = Message<"malachi.v1.GetAssignmentResponse"> & {
   /**
+   * The member's current assignment.
+   *
    * @generated from field: malachi.v1.Assignment assignment = 1;
    */
   assignment?: Assignment | undefined;
@@ -578,11 +651,15 @@ export const GetAssignmentResponseSchema: GenMessage<GetAssignmentResponse> = /*
  */
 export type ReconcileRequest = Message<"malachi.v1.ReconcileRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
+   * Consumer group name.
+   *
    * @generated from field: string group = 2;
    */
   group: string;
@@ -600,6 +677,8 @@ export const ReconcileRequestSchema: GenMessage<ReconcileRequest> = /*@__PURE__*
  */
 export type ReconcileResponse = Message<"malachi.v1.ReconcileResponse"> & {
   /**
+   * Increases with every rebalance of the group.
+   *
    * @generated from field: uint64 generation = 1;
    */
   generation: bigint;
@@ -617,16 +696,22 @@ export const ReconcileResponseSchema: GenMessage<ReconcileResponse> = /*@__PURE_
  */
 export type ListGroupsRequest = Message<"malachi.v1.ListGroupsRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
+   * List only names with this prefix.
+   *
    * @generated from field: string prefix = 2;
    */
   prefix: string;
 
   /**
+   * Pagination; the default is the first 100 entries.
+   *
    * @generated from field: malachi.v1.PageRequest page = 3;
    */
   page?: PageRequest | undefined;
@@ -649,6 +734,8 @@ export type ListGroupsResponse = Message<"malachi.v1.ListGroupsResponse"> & {
   groups: GroupSummary[];
 
   /**
+   * Token for the next page; empty on the last page.
+   *
    * @generated from field: string next_page_token = 2;
    */
   nextPageToken: string;
@@ -671,12 +758,14 @@ export type GroupSummary = Message<"malachi.v1.GroupSummary"> & {
   name: string;
 
   /**
+   * Number of members.
+   *
    * @generated from field: int32 members = 2;
    */
   members: number;
 
   /**
-   * When it has worked something off last; unset: never.
+   * Time of the last commit, if any.
    *
    * @generated from field: google.protobuf.Timestamp commit_time = 3;
    */
@@ -695,11 +784,15 @@ export const GroupSummarySchema: GenMessage<GroupSummary> = /*@__PURE__*/
  */
 export type DescribeGroupRequest = Message<"malachi.v1.DescribeGroupRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
+   * Consumer group name.
+   *
    * @generated from field: string group = 2;
    */
   group: string;
@@ -717,26 +810,36 @@ export const DescribeGroupRequestSchema: GenMessage<DescribeGroupRequest> = /*@_
  */
 export type DescribeGroupResponse = Message<"malachi.v1.DescribeGroupResponse"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
+   * Consumer group name.
+   *
    * @generated from field: string group = 2;
    */
   group: string;
 
   /**
+   * Increases with every rebalance of the group.
+   *
    * @generated from field: uint64 generation = 3;
    */
   generation: bigint;
 
   /**
+   * Increases with every change to the group.
+   *
    * @generated from field: uint64 version = 4;
    */
   version: bigint;
 
   /**
+   * Time of the last commit, if any.
+   *
    * @generated from field: google.protobuf.Timestamp commit_time = 5;
    */
   commitTime?: Timestamp | undefined;
@@ -747,35 +850,37 @@ export type DescribeGroupResponse = Message<"malachi.v1.DescribeGroupResponse"> 
   members: GroupMemberInfo[];
 
   /**
+   * Committed position in each range.
+   *
    * @generated from field: repeated malachi.v1.GroupPositionInfo positions = 7;
    */
   positions: GroupPositionInfo[];
 
   /**
-   * Records that the group has not worked off, those of ranges that it has not come to included. It counts offsets, of which brokers take some for notes of their own, so it may
-   * be a little high; 0 is exact. Unset: some range does not answer.
+   * Records after the committed position, including those in ranges that the group has not reached.
+   * It counts offsets, so it can be slightly high; 0 is exact. Unset if a range is unreachable.
    *
    * @generated from field: optional uint64 lag = 8;
    */
   lag?: bigint | undefined;
 
   /**
-   * For how long the oldest of them is there.
+   * Age of the oldest uncommitted record.
    *
    * @generated from field: optional int64 lag_ms = 9;
    */
   lagMs?: bigint | undefined;
 
   /**
-   * Where the group is, as a cursor of the topic.
+   * The committed position, as a cursor of the topic.
    *
    * @generated from field: string cursor = 10;
    */
   cursor: string;
 
   /**
-   * Records that retention deleted before the group committed them, counted in offsets. They are not part of `lag`.
-   * The count returns to 0 when the group commits past the gap.
+   * Records that retention deleted before the group committed them, counted in offsets. They are
+   * not part of `lag`. The count returns to 0 when the group commits past the gap.
    *
    * @generated from field: uint64 expired = 11;
    */
@@ -794,30 +899,36 @@ export const DescribeGroupResponseSchema: GenMessage<DescribeGroupResponse> = /*
  */
 export type GroupMemberInfo = Message<"malachi.v1.GroupMemberInfo"> & {
   /**
+   * Member ID from Join or Poll.
+   *
    * @generated from field: string member = 1;
    */
   member: string;
 
   /**
+   * The name given when joining.
+   *
    * @generated from field: string name = 2;
    */
   name: string;
 
   /**
+   * Session timeout.
+   *
    * @generated from field: int32 session_ms = 3;
    */
   sessionMs: number;
 
   /**
-   * That it reads or is to read.
+   * Number of ranges that the member owns or is waiting for.
    *
    * @generated from field: int32 ranges = 4;
    */
   ranges: number;
 
   /**
-   * How long the member has committed nothing while records were waiting in its ranges. This is a lower bound:
-   * the responding broker counts from its own start at the earliest.
+   * How long the member has committed nothing while records were waiting in its ranges. This is a
+   * lower bound: the responding broker counts from its own start at the earliest.
    *
    * @generated from field: int64 stalled_ms = 5;
    */
@@ -836,36 +947,42 @@ export const GroupMemberInfoSchema: GenMessage<GroupMemberInfo> = /*@__PURE__*/
  */
 export type GroupPositionInfo = Message<"malachi.v1.GroupPositionInfo"> & {
   /**
+   * Range ID.
+   *
    * @generated from field: string range = 1;
    */
   range: string;
 
   /**
+   * The part of the keyspace that this entry covers.
+   *
    * @generated from field: malachi.v1.KeySlice slice = 2;
    */
   slice?: KeySlice | undefined;
 
   /**
+   * Committed position: the next offset to process.
+   *
    * @generated from field: uint64 offset = 3;
    */
   offset: bigint;
 
   /**
-   * Empty: nobody's.
+   * ID of the owner; empty if unassigned.
    *
    * @generated from field: string member = 4;
    */
   member: string;
 
   /**
-   * Who gets it next; empty: nobody.
+   * ID of the next owner during a rebalance.
    *
    * @generated from field: string next_member = 5;
    */
   nextMember: string;
 
   /**
-   * Records of this range that are not worked off. Unset: it does not answer.
+   * Records in this range after the committed position; unset if the range is unreachable.
    *
    * @generated from field: optional uint64 lag = 6;
    */
@@ -891,11 +1008,15 @@ export const GroupPositionInfoSchema: GenMessage<GroupPositionInfo> = /*@__PURE_
  */
 export type ResetGroupRequest = Message<"malachi.v1.ResetGroupRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
+   * Consumer group name.
+   *
    * @generated from field: string group = 2;
    */
   group: string;
@@ -905,13 +1026,15 @@ export type ResetGroupRequest = Message<"malachi.v1.ResetGroupRequest"> & {
    */
   to: {
     /**
+     * Reset to the earliest or latest record, or to a time.
+     *
      * @generated from field: malachi.v1.StartPosition start = 3;
      */
     value: StartPosition;
     case: "start";
   } | {
     /**
-     * Of this topic.
+     * Reset to a cursor of this topic.
      *
      * @generated from field: string cursor = 4;
      */
@@ -920,14 +1043,15 @@ export type ResetGroupRequest = Message<"malachi.v1.ResetGroupRequest"> & {
   } | { case: undefined; value?: undefined };
 
   /**
-   * End the members that the group has. Without it a group with members is refused.
+   * Evict active members instead of failing with GROUP_HAS_MEMBERS. The Go client and the CLI
+   * rejoin at the new position.
    *
    * @generated from field: bool force = 5;
    */
   force: boolean;
 
   /**
-   * Tell what it would come to, and change nothing.
+   * Report the result without changing the group.
    *
    * @generated from field: bool dry_run = 6;
    */
@@ -946,14 +1070,14 @@ export const ResetGroupRequestSchema: GenMessage<ResetGroupRequest> = /*@__PURE_
  */
 export type ResetGroupResponse = Message<"malachi.v1.ResetGroupResponse"> & {
   /**
-   * Where the group is, as a cursor of the topic.
+   * The new position, as a cursor of the topic.
    *
    * @generated from field: string cursor = 1;
    */
   cursor: string;
 
   /**
-   * Records behind that place; unset: some range does not answer.
+   * Records after the new position; unset if a range is unreachable.
    *
    * @generated from field: optional uint64 lag = 2;
    */
@@ -979,17 +1103,21 @@ export const ResetGroupResponseSchema: GenMessage<ResetGroupResponse> = /*@__PUR
  */
 export type DeleteGroupRequest = Message<"malachi.v1.DeleteGroupRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
+   * Consumer group name.
+   *
    * @generated from field: string group = 2;
    */
   group: string;
 
   /**
-   * Also if it has members.
+   * Delete the group even if it has members.
    *
    * @generated from field: bool force = 3;
    */
@@ -1017,15 +1145,16 @@ export const DeleteGroupResponseSchema: GenMessage<DeleteGroupResponse> = /*@__P
   messageDesc(file_malachi_v1_group, 26);
 
 /**
- * Consumer groups: several readers share a topic, and go on where the group was when one of them ends. Each range has one reader at a time. A record comes again if its
- * reader ends before it has said that it is worked off.
+ * GroupService implements consumer groups. Each range has one owner at a time. Delivery is at least
+ * once: uncommitted records are redelivered when their owner fails.
  *
  * @generated from service malachi.v1.GroupService
  */
 export const GroupService: GenService<{
   /**
-   * Poll is all that a simple reader needs. The first call has no member and joins. Each later one gives the cursor of the page before, which says that this page is worked
-   * off, and returns the next page.
+   * Poll joins, commits, heartbeats and fetches, and is all that a simple consumer needs. A call
+   * without `member` joins. Each later call passes the previous page's cursor, which commits that
+   * page, and returns the next page.
    *
    * @generated from rpc malachi.v1.GroupService.Poll
    */
@@ -1035,7 +1164,7 @@ export const GroupService: GenService<{
     output: typeof PollResponseSchema;
   },
   /**
-   * Join is a Poll that does not read.
+   * Join adds a member without fetching. It creates the group if needed.
    *
    * @generated from rpc malachi.v1.GroupService.Join
    */
@@ -1045,7 +1174,7 @@ export const GroupService: GenService<{
     output: typeof JoinResponseSchema;
   },
   /**
-   * Heartbeat keeps a member that works for long on one page.
+   * Heartbeat extends a member's session without committing.
    *
    * @generated from rpc malachi.v1.GroupService.Heartbeat
    */
@@ -1055,7 +1184,7 @@ export const GroupService: GenService<{
     output: typeof HeartbeatResponseSchema;
   },
   /**
-   * Commit says up to where records are worked off. It is a heartbeat, too.
+   * Commit stores a member's position. It also counts as a heartbeat.
    *
    * @generated from rpc malachi.v1.GroupService.Commit
    */
@@ -1065,7 +1194,7 @@ export const GroupService: GenService<{
     output: typeof CommitResponseSchema;
   },
   /**
-   * Leave ends a member. Others get its ranges at once.
+   * Leave removes a member and reassigns its ranges immediately.
    *
    * @generated from rpc malachi.v1.GroupService.Leave
    */
@@ -1075,7 +1204,7 @@ export const GroupService: GenService<{
     output: typeof LeaveResponseSchema;
   },
   /**
-   * GetAssignment tells what a member reads. It is no heartbeat.
+   * GetAssignment returns a member's ranges. It does not count as a heartbeat.
    *
    * @generated from rpc malachi.v1.GroupService.GetAssignment
    */
@@ -1085,7 +1214,8 @@ export const GroupService: GenService<{
     output: typeof GetAssignmentResponseSchema;
   },
   /**
-   * Reconcile gives out at once what splits and merges have changed, which happens by itself within a second.
+   * Reconcile assigns the ranges from recent splits and merges now. Otherwise this happens
+   * automatically within a second.
    *
    * @generated from rpc malachi.v1.GroupService.Reconcile
    */
@@ -1095,7 +1225,7 @@ export const GroupService: GenService<{
     output: typeof ReconcileResponseSchema;
   },
   /**
-   * ListGroups lists the groups of a topic by name.
+   * ListGroups lists a topic's consumer groups in name order.
    *
    * @generated from rpc malachi.v1.GroupService.ListGroups
    */
@@ -1105,7 +1235,7 @@ export const GroupService: GenService<{
     output: typeof ListGroupsResponseSchema;
   },
   /**
-   * DescribeGroup tells members, positions and how far they are behind.
+   * DescribeGroup returns a group's members, committed positions and lag.
    *
    * @generated from rpc malachi.v1.GroupService.DescribeGroup
    */
@@ -1115,7 +1245,7 @@ export const GroupService: GenService<{
     output: typeof DescribeGroupResponseSchema;
   },
   /**
-   * ResetGroup puts a group elsewhere. It makes the group if there is none.
+   * ResetGroup sets a group's position. It creates the group if needed.
    *
    * @generated from rpc malachi.v1.GroupService.ResetGroup
    */
@@ -1125,7 +1255,7 @@ export const GroupService: GenService<{
     output: typeof ResetGroupResponseSchema;
   },
   /**
-   * DeleteGroup forgets a group. Who joins under its name later begins a new one.
+   * DeleteGroup deletes a group and its position. A later join creates a new group.
    *
    * @generated from rpc malachi.v1.GroupService.DeleteGroup
    */

@@ -21,27 +21,30 @@ export const file_malachi_v1_produce: GenFile = /*@__PURE__*/
  */
 export type ProduceRequest = Message<"malachi.v1.ProduceRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
-   * Records, for curl and browsers. The server builds the batches. Either records or batches.
+   * Records for the broker to batch. Retries are not deduplicated. Set either `records` or
+   * `batches`.
    *
    * @generated from field: repeated malachi.v1.Record records = 2;
    */
   records: Record[];
 
   /**
-   * Whole batches in Malachi's batch format, for SDKs.
+   * Encoded batches in Malachi's batch format, for SDKs.
    *
    * @generated from field: repeated bytes batches = 3;
    */
   batches: Uint8Array[];
 
   /**
-   * Succeed if any record is stored, and do not wait for blocked ranges. The caller must then check the `error` of
-   * every result. Requests with `batches` always behave this way.
+   * Succeed if any record is stored, and do not wait for blocked ranges. The caller must then check
+   * the `error` of every result. Requests with `batches` always behave this way.
    *
    * @generated from field: bool allow_partial = 4;
    */
@@ -60,8 +63,8 @@ export const ProduceRequestSchema: GenMessage<ProduceRequest> = /*@__PURE__*/
  */
 export type ProduceResponse = Message<"malachi.v1.ProduceResponse"> & {
   /**
-   * One result per batch of the request, in order; for records one result per run of records that went to one range, in the order
-   * of each run's first record.
+   * For `batches`: one result per batch, in order. For `records`: one result per set of records
+   * that went to the same range, ordered by first record.
    *
    * @generated from field: repeated malachi.v1.ProduceResult results = 1;
    */
@@ -80,7 +83,7 @@ export const ProduceResponseSchema: GenMessage<ProduceResponse> = /*@__PURE__*/
  */
 export type ProduceResult = Message<"malachi.v1.ProduceResult"> & {
   /**
-   * Records of the request that this result speaks for.
+   * Number of records that this result covers.
    *
    * @generated from field: int32 record_count = 1;
    */
@@ -94,14 +97,14 @@ export type ProduceResult = Message<"malachi.v1.ProduceResult"> & {
   index: number;
 
   /**
-   * Indexes of all records of the run, when the request carried records.
+   * For `records`: the request indexes of all records that this result covers.
    *
    * @generated from field: repeated int32 record_indexes = 3;
    */
   recordIndexes: number[];
 
   /**
-   * Set if the append failed. The other results stand.
+   * Set if the append failed. Other results are not affected.
    *
    * @generated from field: malachi.v1.ProduceError error = 4;
    */
@@ -115,29 +118,30 @@ export type ProduceResult = Message<"malachi.v1.ProduceResult"> & {
   appendTime?: Timestamp | undefined;
 
   /**
-   * This was a resend of what is in the log already.
+   * The batch was a retry, and was already stored.
    *
    * @generated from field: bool duplicate = 6;
    */
   duplicate: boolean;
 
   /**
-   * Base URL of the broker that serves this range, if that is another one than was asked: going there saves a hop. Advisory.
+   * Routing hint: base URL of the range's primary, if it is another broker.
    *
    * @generated from field: string server = 7;
    */
   server: string;
 
   /**
-   * Set if the batch, or the run, was cut over several ranges and not all of it was written: what became of each part. `error` speaks for the
-   * whole then. Send again only what was not written.
+   * The outcome per range, if the records spanned several ranges and not all were stored. `error`
+   * is then set too. Retry only the failed parts.
    *
    * @generated from field: repeated malachi.v1.ProducePart parts = 8;
    */
   parts: ProducePart[];
 
   /**
-   * Over how many ranges the batch was cut; 0 if it lies in one. An SDK that sends narrower batches instead saves brokers the work. Advisory.
+   * Number of ranges that the batch spanned, or 0 for one. An SDK can use it as a hint to send
+   * narrower batches.
    *
    * @generated from field: int32 ranges = 9;
    */
@@ -152,20 +156,20 @@ export const ProduceResultSchema: GenMessage<ProduceResult> = /*@__PURE__*/
   messageDesc(file_malachi_v1_produce, 2);
 
 /**
- * What became of the records that one range got of a batch.
+ * The outcome for the part of a batch that belongs to one range.
  *
  * @generated from message malachi.v1.ProducePart
  */
 export type ProducePart = Message<"malachi.v1.ProducePart"> & {
   /**
-   * Places of the records: in the batch, or in the request if it carried records.
+   * Indexes of the records in the batch, or in the request for `records`.
    *
    * @generated from field: repeated int32 record_indexes = 1;
    */
   recordIndexes: number[];
 
   /**
-   * Unset if they are written.
+   * Unset if the records are stored.
    *
    * @generated from field: malachi.v1.ProduceError error = 2;
    */
@@ -220,6 +224,8 @@ export const ProduceErrorSchema: GenMessage<ProduceError> = /*@__PURE__*/
  */
 export type GetRoutesRequest = Message<"malachi.v1.GetRoutesRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
@@ -237,28 +243,28 @@ export const GetRoutesRequestSchema: GenMessage<GetRoutesRequest> = /*@__PURE__*
  */
 export type GetRoutesResponse = Message<"malachi.v1.GetRoutesResponse"> & {
   /**
-   * Random and new at every creation of the topic.
+   * Unique ID of the topic. It changes if the topic is deleted and created again.
    *
    * @generated from field: string topic_uid = 1;
    */
   topicUid: string;
 
   /**
-   * Slices of the active ranges, in keyspace order; together they are the whole keyspace.
+   * Slices of the active ranges, in order. Together they cover the keyspace.
    *
    * @generated from field: repeated malachi.v1.Route routes = 2;
    */
   routes: Route[];
 
   /**
-   * Rises with every change of the topic.
+   * Increases with every change to the topic.
    *
    * @generated from field: uint64 meta_version = 3;
    */
   metaVersion: bigint;
 
   /**
-   * Base URLs of the brokers, the one that was asked included: each of them serves every topic. Those that seem to be away come last.
+   * Base URLs of all brokers, with those that appear offline last. Every broker serves every topic.
    *
    * @generated from field: repeated string servers = 4;
    */
@@ -277,6 +283,8 @@ export const GetRoutesResponseSchema: GenMessage<GetRoutesResponse> = /*@__PURE_
  */
 export type Route = Message<"malachi.v1.Route"> & {
   /**
+   * The part of the keyspace that this entry covers.
+   *
    * @generated from field: malachi.v1.KeySlice slice = 1;
    */
   slice?: KeySlice | undefined;
@@ -290,17 +298,21 @@ export const RouteSchema: GenMessage<Route> = /*@__PURE__*/
   messageDesc(file_malachi_v1_produce, 7);
 
 /**
- * Positions (xxhash64 of the key) whose top `depth` bits equal `prefix`.
+ * A part of the keyspace: the keys whose xxhash64 starts with a bit prefix.
  *
  * @generated from message malachi.v1.KeySlice
  */
 export type KeySlice = Message<"malachi.v1.KeySlice"> & {
   /**
+   * Value of the top `depth` bits of the hash.
+   *
    * @generated from field: uint32 prefix = 1;
    */
   prefix: number;
 
   /**
+   * Length of the prefix in bits; 0 covers all keys.
+   *
    * @generated from field: uint32 depth = 2;
    */
   depth: number;
@@ -314,7 +326,7 @@ export const KeySliceSchema: GenMessage<KeySlice> = /*@__PURE__*/
   messageDesc(file_malachi_v1_produce, 8);
 
 /**
- * Writing. An OK means: on stable storage at a quorum of the replicas.
+ * ProduceService writes records. A write is acknowledged after a quorum of replicas has fsynced it.
  *
  * @generated from service malachi.v1.ProduceService
  */
@@ -322,9 +334,10 @@ export const ProduceService: GenService<{
   /**
    * Produce appends records, or batches built by an SDK, to one topic.
    *
-   * A request with `records` succeeds only if every record is stored. It waits for a failover until its deadline
-   * (default 10 s, at most 60 s). If it fails after the append was attempted, the second error detail is a
-   * ProduceResponse with the result of each record; over gRPC and gRPC-Web that detail is omitted above 4 KiB.
+   * A request with `records` succeeds only if every record is stored. It waits for a failover until
+   * its deadline (default 10 s, at most 60 s). If it fails after the append was attempted, the
+   * second error detail is a ProduceResponse with the result of each record; over gRPC and gRPC-Web
+   * that detail is omitted above 4 KiB.
    *
    * @generated from rpc malachi.v1.ProduceService.Produce
    */
@@ -334,8 +347,8 @@ export const ProduceService: GenService<{
     output: typeof ProduceResponseSchema;
   },
   /**
-   * GetRoutes says which slices of the topic's keyspace are ranges of their own, so that an SDK can cut batches that fit. Advisory:
-   * a stale route costs a hop, never correctness.
+   * GetRoutes returns the brokers and the topic's active ranges, so that an SDK can batch per
+   * range. A stale route costs an extra hop but does not affect correctness.
    *
    * @generated from rpc malachi.v1.ProduceService.GetRoutes
    */

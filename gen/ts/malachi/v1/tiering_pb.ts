@@ -17,19 +17,21 @@ export const file_malachi_v1_tiering: GenFile = /*@__PURE__*/
   fileDesc("ChhtYWxhY2hpL3YxL3RpZXJpbmcucHJvdG8SCm1hbGFjaGkudjEiSwoMU3RvcmVkT2JqZWN0Eg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAkSDQoFYnl0ZXMYAyABKAQSDwoHZm9yZWlnbhgEIAEoCCIZChdHZXRUaWVyaW5nU3RhdHVzUmVxdWVzdCKQAgoYR2V0VGllcmluZ1N0YXR1c1Jlc3BvbnNlEg4KBnBhdXNlZBgBIAEoCBINCgVjbG9jaxgCIAEoCRIYChB3YWl0aW5nX3NlZ21lbnRzGAMgASgEEhUKDXdhaXRpbmdfYnl0ZXMYBCABKAQSMQoOb2xkZXN0X3dhaXRpbmcYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPc3RvcmVkX3NlZ21lbnRzGAYgASgEEhQKDHN0b3JlZF9ieXRlcxgHIAEoBBIpCgdidWNrZXRzGAggAygLMhgubWFsYWNoaS52MS5CdWNrZXRTdGF0dXMSFwoPbWlzc2luZ19vYmplY3RzGAkgASgEImMKDEJ1Y2tldFN0YXR1cxILCgN1cmwYASABKAkSDwoHZmFpbGluZxgCIAEoCRISCgpieXRlc19yZWFkGAMgASgEEg0KBWZhdWx0GAQgASgJEhIKCnJlYWRfZmF1bHQYBSABKAkiKQoXU2V0VGllcmluZ1BhdXNlZFJlcXVlc3QSDgoGcGF1c2VkGAEgASgIIhoKGFNldFRpZXJpbmdQYXVzZWRSZXNwb25zZSIjChRSZWNsYWltQnVja2V0UmVxdWVzdBILCgN1cmwYASABKAkiFwoVUmVjbGFpbUJ1Y2tldFJlc3BvbnNlIlcKEU1vdmVCdWNrZXRSZXF1ZXN0EgwKBGZyb20YASABKAkSCgoCdG8YAiABKAkSDwoHZHJ5X3J1bhgDIAEoCBIXCg93aXRob3V0X21pc3NpbmcYBCABKAgibAoSTW92ZUJ1Y2tldFJlc3BvbnNlEhAKCHNlZ21lbnRzGAEgASgEEg0KBWJ5dGVzGAIgASgEEiYKB21pc3NpbmcYAyABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRINCgVtb3ZlZBgEIAEoCCIyChFGbHVzaFRvcGljUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIOCgZjdXJzb3IYAiABKAkiFAoSRmx1c2hUb3BpY1Jlc3BvbnNlIiYKE1N3ZWVwQnVja2V0c1JlcXVlc3QSDwoHZHJ5X3J1bhgBIAEoCCJAChRTd2VlcEJ1Y2tldHNSZXNwb25zZRIoCgdidWNrZXRzGAEgAygLMhcubWFsYWNoaS52MS5CdWNrZXRTd2VlcCKYAgoLQnVja2V0U3dlZXASDgoGYnVja2V0GAEgASgJEiMKBGxpdmUYAiABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRImCgdyZW1vdmVkGAMgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJgoHd2FpdGluZxgEIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEiYKB3Vua25vd24YBSABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRImCgdzdHJhbmdlGAYgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJQoGZmFpbGVkGAcgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SDQoFZmF1bHQYCCABKAkiUgoJT2JqZWN0U3VtEg0KBWNvdW50GAEgASgEEg0KBWJ5dGVzGAIgASgEEicKB29iamVjdHMYAyADKAsyFi5tYWxhY2hpLnYxLk9iamVjdE5vdGUiNQoKT2JqZWN0Tm90ZRILCgNrZXkYASABKAkSDQoFYnl0ZXMYAiABKAQSCwoDd2h5GAMgASgJIqABChJQbGFuUmVzdG9yZVJlcXVlc3QSDAoEZnJvbRgBIAEoCRIPCgdjbHVzdGVyGAIgASgJEhgKEHdpdGhvdXRfcG9saWNpZXMYAyABKAgSDQoFdG9waWMYBCABKAkSGwoTd2l0aG91dF91bnJlYWNoYWJsZRgFIAEoCBIlCgRwYWdlGAYgASgLMhcubWFsYWNoaS52MS5QYWdlUmVxdWVzdCJ+ChNQbGFuUmVzdG9yZVJlc3BvbnNlEg8KB2NsdXN0ZXIYASABKAkSKwoGdG9waWNzGAIgAygLMhsubWFsYWNoaS52MS5SZXN0b3JhYmxlVG9waWMSEAoIcG9saWNpZXMYAyADKAkSFwoPbmV4dF9wYWdlX3Rva2VuGAQgASgJItsBCg9SZXN0b3JhYmxlVG9waWMSCwoDdWlkGAEgASgJEgwKBG5hbWUYAiABKAkSFgoObm90X3Jlc3RvcmFibGUYAyABKAkSEAoIc2VnbWVudHMYBCABKAQSDwoHcmVjb3JkcxgFIAEoBBINCgVieXRlcxgGIAEoBBImCgVob2xlcxgHIAMoCzIXLm1hbGFjaGkudjEuUmVzdG9yZUhvbGUSDwoHZGVsZXRlZBgIIAEoCBIMCgRub3RlGAkgASgJEgwKBGtlcHQYCiABKAkSDgoGZ3JvdXBzGAsgASgEIkMKC1Jlc3RvcmVIb2xlEg0KBXJhbmdlGAEgASgJEgwKBGZyb20YAiABKAQSCgoCdG8YAyABKAQSCwoDd2h5GAQgASgJIjcKFlJlc3RvcmVQb2xpY2llc1JlcXVlc3QSDAoEZnJvbRgBIAEoCRIPCgdjbHVzdGVyGAIgASgJImEKF1Jlc3RvcmVQb2xpY2llc1Jlc3BvbnNlEg8KB2NyZWF0ZWQYASADKAkSDAoEa2VwdBgCIAMoCRInCgZmYWlsZWQYAyADKAsyFy5tYWxhY2hpLnYxLlBvbGljeUZhdWx0IigKC1BvbGljeUZhdWx0EgwKBG5hbWUYASABKAkSCwoDd2h5GAIgASgJImoKE1Jlc3RvcmVUb3BpY1JlcXVlc3QSDAoEZnJvbRgBIAEoCRIPCgdjbHVzdGVyGAIgASgJEgsKA3VpZBgDIAEoCRIKCgJhcxgEIAEoCRIbChN3aXRob3V0X3VucmVhY2hhYmxlGAUgASgIIkIKFFJlc3RvcmVUb3BpY1Jlc3BvbnNlEioKBXRvcGljGAEgASgLMhsubWFsYWNoaS52MS5SZXN0b3JhYmxlVG9waWMiIgoRQWRvcHRUb3BpY1JlcXVlc3QSDQoFdG9waWMYASABKAkiNQoSQWRvcHRUb3BpY1Jlc3BvbnNlEhAKCHNlZ21lbnRzGAEgASgEEg0KBWJ5dGVzGAIgASgEQjtaOWdpdGh1Yi5jb20vbWFsYWNoaWxvZy9tYWxhY2hpL2dlbi9nby9tYWxhY2hpL3YxO21hbGFjaGl2MWIGcHJvdG8z", [file_google_protobuf_duration, file_malachi_v1_common]);
 
 /**
- * Where the object of a segment lies in a bucket.
+ * The location of an uploaded segment.
  *
  * @generated from message malachi.v1.StoredObject
  */
 export type StoredObject = Message<"malachi.v1.StoredObject"> & {
   /**
-   * URL of the bucket, and the object's name in it.
+   * Bucket URL.
    *
    * @generated from field: string bucket = 1;
    */
   bucket: string;
 
   /**
+   * Object key.
+   *
    * @generated from field: string key = 2;
    */
   key: string;
@@ -40,7 +42,7 @@ export type StoredObject = Message<"malachi.v1.StoredObject"> & {
   bytes: bigint;
 
   /**
-   * It lies under another cluster's name: it was restored and not adopted yet.
+   * The object belongs to the source of a restore and has not been adopted yet.
    *
    * @generated from field: bool foreign = 4;
    */
@@ -72,57 +74,64 @@ export const GetTieringStatusRequestSchema: GenMessage<GetTieringStatusRequest> 
  */
 export type GetTieringStatusResponse = Message<"malachi.v1.GetTieringStatusResponse"> & {
   /**
-   * Nothing is uploaded, evicted or expired until it is resumed.
+   * Whether uploads, eviction and retention are paused.
    *
    * @generated from field: bool paused = 1;
    */
   paused: boolean;
 
   /**
-   * Why this broker would not expire or delete anything now; empty: nothing speaks against it.
+   * Why the responding broker distrusts its clock and has suspended deletions; empty if it has not.
    *
    * @generated from field: string clock = 2;
    */
   clock: string;
 
   /**
-   * Closed segments that are to go to a bucket and are in none yet, and their bytes.
+   * Number of sealed segments waiting for upload.
    *
    * @generated from field: uint64 waiting_segments = 3;
    */
   waitingSegments: bigint;
 
   /**
+   * Total size of the segments waiting for upload.
+   *
    * @generated from field: uint64 waiting_bytes = 4;
    */
   waitingBytes: bigint;
 
   /**
-   * Age of the oldest acknowledged byte that should be in a bucket and is not: what a loss of all disks could reach back to.
+   * Age of the oldest acknowledged record that is not uploaded yet: the current RPO.
    *
    * @generated from field: google.protobuf.Duration oldest_waiting = 5;
    */
   oldestWaiting?: Duration | undefined;
 
   /**
+   * Number of uploaded segments.
+   *
    * @generated from field: uint64 stored_segments = 6;
    */
   storedSegments: bigint;
 
   /**
+   * Total size of the uploaded segments.
+   *
    * @generated from field: uint64 stored_bytes = 7;
    */
   storedBytes: bigint;
 
   /**
-   * Buckets as the broker that answers sees them.
+   * Bucket health as seen by the responding broker.
    *
    * @generated from field: repeated malachi.v1.BucketStatus buckets = 8;
    */
   buckets: BucketStatus[];
 
   /**
-   * Objects that the broker that answers did not find when it last looked for each. Those that have copies are uploaded anew.
+   * Objects that the responding broker's last check did not find. Those with a local copy are
+   * uploaded again.
    *
    * @generated from field: uint64 missing_objects = 9;
    */
@@ -146,28 +155,28 @@ export type BucketStatus = Message<"malachi.v1.BucketStatus"> & {
   url: string;
 
   /**
-   * Why the last upload failed, if none has worked since.
+   * Error of the last upload; empty if it succeeded.
    *
    * @generated from field: string failing = 2;
    */
   failing: string;
 
   /**
-   * Bytes that this broker has read from the bucket for readers since its start.
+   * Bytes that this broker has read from the bucket for consumers since it started.
    *
    * @generated from field: uint64 bytes_read = 3;
    */
   bytesRead: bigint;
 
   /**
-   * What the bucket was found not to do as it should when the broker tried it out. `malachi doctor bucket` tells more.
+   * Problem found by the broker's check of the bucket. Run `malachi doctor bucket` for details.
    *
    * @generated from field: string fault = 4;
    */
   fault: string;
 
   /**
-   * Why the last read for a reader failed, if none has worked since.
+   * Error of the last read for a consumer; empty if it succeeded.
    *
    * @generated from field: string read_fault = 5;
    */
@@ -216,7 +225,7 @@ export const SetTieringPausedResponseSchema: GenMessage<SetTieringPausedResponse
  */
 export type ReclaimBucketRequest = Message<"malachi.v1.ReclaimBucketRequest"> & {
   /**
-   * Empty: the one of the broker that answers.
+   * Bucket URL; empty uses the responding broker's `bucket` setting.
    *
    * @generated from field: string url = 1;
    */
@@ -248,24 +257,29 @@ export const ReclaimBucketResponseSchema: GenMessage<ReclaimBucketResponse> = /*
  */
 export type MoveBucketRequest = Message<"malachi.v1.MoveBucketRequest"> & {
   /**
+   * Old bucket URL.
+   *
    * @generated from field: string from = 1;
    */
   from: string;
 
   /**
+   * New bucket URL.
+   *
    * @generated from field: string to = 2;
    */
   to: string;
 
   /**
-   * Only look what is there.
+   * Check the objects without recording the move.
    *
    * @generated from field: bool dry_run = 3;
    */
   dryRun: boolean;
 
   /**
-   * Move it though something is missing. Of that, segments with copies are uploaded again, and the others cannot be read.
+   * Move even if objects are missing. Those with a local copy are uploaded again; the others become
+   * unreadable.
    *
    * @generated from field: bool without_missing = 4;
    */
@@ -284,25 +298,29 @@ export const MoveBucketRequestSchema: GenMessage<MoveBucketRequest> = /*@__PURE_
  */
 export type MoveBucketResponse = Message<"malachi.v1.MoveBucketResponse"> & {
   /**
-   * What is on record in the old place.
+   * Number of segments that the metadata places in the old bucket.
    *
    * @generated from field: uint64 segments = 1;
    */
   segments: bigint;
 
   /**
+   * Total size of the segments in the old bucket.
+   *
    * @generated from field: uint64 bytes = 2;
    */
   bytes: bigint;
 
   /**
-   * What of it is not in the new one, or has another size there.
+   * Objects that are absent from the new bucket or have the wrong size.
    *
    * @generated from field: malachi.v1.ObjectSum missing = 3;
    */
   missing?: ObjectSum | undefined;
 
   /**
+   * Whether the move was recorded.
+   *
    * @generated from field: bool moved = 4;
    */
   moved: boolean;
@@ -320,13 +338,16 @@ export const MoveBucketResponseSchema: GenMessage<MoveBucketResponse> = /*@__PUR
  */
 export type FlushTopicRequest = Message<"malachi.v1.FlushTopicRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
 
   /**
-   * Only what lies before this cursor has to be there. Empty: all that was acknowledged before the call. A call that ends early, with UNAVAILABLE, names it in the error's
-   * metadata as "cursor": who repeats the call with it does not wait for what was written meanwhile.
+   * Flush only up to this cursor; empty flushes everything acknowledged before the call. An
+   * unfinished call fails with UNAVAILABLE and "cursor" in the error's metadata. Retry with it to
+   * avoid waiting for newer records.
    *
    * @generated from field: string cursor = 2;
    */
@@ -358,7 +379,7 @@ export const FlushTopicResponseSchema: GenMessage<FlushTopicResponse> = /*@__PUR
  */
 export type SweepBucketsRequest = Message<"malachi.v1.SweepBucketsRequest"> & {
   /**
-   * Delete nothing, only tell.
+   * Report without deleting.
    *
    * @generated from field: bool dry_run = 1;
    */
@@ -394,52 +415,56 @@ export const SweepBucketsResponseSchema: GenMessage<SweepBucketsResponse> = /*@_
  */
 export type BucketSweep = Message<"malachi.v1.BucketSweep"> & {
   /**
+   * Bucket URL.
+   *
    * @generated from field: string bucket = 1;
    */
   bucket: string;
 
   /**
+   * Objects in use.
+   *
    * @generated from field: malachi.v1.ObjectSum live = 2;
    */
   live?: ObjectSum | undefined;
 
   /**
-   * Deleted, or in a dry run: would be.
+   * Objects that were deleted, or would be in a dry run.
    *
    * @generated from field: malachi.v1.ObjectSum removed = 3;
    */
   removed?: ObjectSum | undefined;
 
   /**
-   * Condemned by a recorded fact, and within the grace.
+   * Objects marked for deletion whose grace period has not ended.
    *
    * @generated from field: malachi.v1.ObjectSum waiting = 4;
    */
   waiting?: ObjectSum | undefined;
 
   /**
-   * Of which no record speaks. They stay: look at them.
+   * Objects that the metadata does not mention. They are never deleted automatically.
    *
    * @generated from field: malachi.v1.ObjectSum unknown = 5;
    */
   unknown?: ObjectSum | undefined;
 
   /**
-   * Names that are none of this cluster's.
+   * Objects whose keys do not follow this cluster's naming scheme.
    *
    * @generated from field: malachi.v1.ObjectSum strange = 6;
    */
   strange?: ObjectSum | undefined;
 
   /**
-   * Should be gone and are not.
+   * Objects that could not be deleted.
    *
    * @generated from field: malachi.v1.ObjectSum failed = 7;
    */
   failed?: ObjectSum | undefined;
 
   /**
-   * Why it was not looked through, or not whole.
+   * Why the sweep of this bucket was skipped or incomplete.
    *
    * @generated from field: string fault = 8;
    */
@@ -468,7 +493,7 @@ export type ObjectSum = Message<"malachi.v1.ObjectSum"> & {
   bytes: bigint;
 
   /**
-   * The first hundred.
+   * The first 100 objects.
    *
    * @generated from field: repeated malachi.v1.ObjectNote objects = 3;
    */
@@ -497,6 +522,8 @@ export type ObjectNote = Message<"malachi.v1.ObjectNote"> & {
   bytes: bigint;
 
   /**
+   * Why the object is in this category.
+   *
    * @generated from field: string why = 3;
    */
   why: string;
@@ -514,42 +541,43 @@ export const ObjectNoteSchema: GenMessage<ObjectNote> = /*@__PURE__*/
  */
 export type PlanRestoreRequest = Message<"malachi.v1.PlanRestoreRequest"> & {
   /**
-   * URL of the bucket. Nothing is written to it, ever.
+   * URL of the source bucket, which is only read.
    *
    * @generated from field: string from = 1;
    */
   from: string;
 
   /**
-   * Id of the cluster to restore; empty: the only other one that has something there.
+   * ID of the source cluster. Optional if the bucket holds only one other cluster.
    *
    * @generated from field: string cluster = 2;
    */
   cluster: string;
 
   /**
-   * Policies are not to be restored: topics are kept by those that are here.
+   * Plan with this cluster's policies instead of restoring the source's.
    *
    * @generated from field: bool without_policies = 3;
    */
   withoutPolicies: boolean;
 
   /**
-   * Only the topic of this name; empty: all.
+   * Plan only this topic; empty plans all.
    *
    * @generated from field: string topic = 4;
    */
   topic: string;
 
   /**
-   * Plan as if nothing were in other buckets that do not answer. Else topics with segments there are not restorable now.
+   * Treat segments in other, unreachable buckets as holes. Otherwise their topics are not
+   * restorable.
    *
    * @generated from field: bool without_unreachable = 5;
    */
   withoutUnreachable: boolean;
 
   /**
-   * Of the topics; unset: all of them. The policies come with each page.
+   * Pagination of the topics; unset returns all. The policies are on every page.
    *
    * @generated from field: malachi.v1.PageRequest page = 6;
    */
@@ -568,6 +596,8 @@ export const PlanRestoreRequestSchema: GenMessage<PlanRestoreRequest> = /*@__PUR
  */
 export type PlanRestoreResponse = Message<"malachi.v1.PlanRestoreResponse"> & {
   /**
+   * ID of the source cluster.
+   *
    * @generated from field: string cluster = 1;
    */
   cluster: string;
@@ -578,13 +608,15 @@ export type PlanRestoreResponse = Message<"malachi.v1.PlanRestoreResponse"> & {
   topics: RestorableTopic[];
 
   /**
-   * Policies that come back with RestorePolicies.
+   * Names of the policies that RestorePolicies would restore.
    *
    * @generated from field: repeated string policies = 3;
    */
   policies: string[];
 
   /**
+   * Token for the next page; empty on the last page.
+   *
    * @generated from field: string next_page_token = 4;
    */
   nextPageToken: string;
@@ -602,6 +634,8 @@ export const PlanRestoreResponseSchema: GenMessage<PlanRestoreResponse> = /*@__P
  */
 export type RestorableTopic = Message<"malachi.v1.RestorableTopic"> & {
   /**
+   * Topic UID to pass to RestoreTopic.
+   *
    * @generated from field: string uid = 1;
    */
   uid: string;
@@ -612,18 +646,22 @@ export type RestorableTopic = Message<"malachi.v1.RestorableTopic"> & {
   name: string;
 
   /**
-   * Set if nothing of it can come back: why.
+   * Why the topic cannot be restored; empty if it can.
    *
    * @generated from field: string not_restorable = 3;
    */
   notRestorable: string;
 
   /**
+   * Number of restorable segments.
+   *
    * @generated from field: uint64 segments = 4;
    */
   segments: bigint;
 
   /**
+   * Number of restorable offsets, which can slightly exceed the number of records.
+   *
    * @generated from field: uint64 records = 5;
    */
   records: bigint;
@@ -634,33 +672,35 @@ export type RestorableTopic = Message<"malachi.v1.RestorableTopic"> & {
   bytes: bigint;
 
   /**
+   * Offsets that cannot be restored.
+   *
    * @generated from field: repeated malachi.v1.RestoreHole holes = 7;
    */
   holes: RestoreHole[];
 
   /**
-   * It was deleted there, and so stays deleted.
+   * The topic was deleted in the source cluster, and is not restored.
    *
    * @generated from field: bool deleted = 8;
    */
   deleted: boolean;
 
   /**
-   * What else there is to know before it is restored, such as that its newest manifest is damaged.
+   * Human-readable warning, such as that the newest manifest is corrupt.
    *
    * @generated from field: string note = 9;
    */
   note: string;
 
   /**
-   * How long it is kept by its policy, which counts from the restore. In words.
+   * Human-readable retention of the topic, counted from the restore.
    *
    * @generated from field: string kept = 10;
    */
   kept: string;
 
   /**
-   * Consumer groups that come back with it, where they were. Who had read what does not come back is told that it is lost.
+   * Number of consumer groups to restore. A group that is past the restored end gets a LOST gap.
    *
    * @generated from field: uint64 groups = 11;
    */
@@ -679,23 +719,29 @@ export const RestorableTopicSchema: GenMessage<RestorableTopic> = /*@__PURE__*/
  */
 export type RestoreHole = Message<"malachi.v1.RestoreHole"> & {
   /**
+   * Range ID.
+   *
    * @generated from field: string range = 1;
    */
   range: string;
 
   /**
+   * First missing offset.
+   *
    * @generated from field: uint64 from = 2;
    */
   from: bigint;
 
   /**
-   * First offset behind the hole.
+   * First offset after the hole.
    *
    * @generated from field: uint64 to = 3;
    */
   to: bigint;
 
   /**
+   * Why the offsets are missing.
+   *
    * @generated from field: string why = 4;
    */
   why: string;
@@ -713,11 +759,15 @@ export const RestoreHoleSchema: GenMessage<RestoreHole> = /*@__PURE__*/
  */
 export type RestorePoliciesRequest = Message<"malachi.v1.RestorePoliciesRequest"> & {
   /**
+   * URL of the source bucket.
+   *
    * @generated from field: string from = 1;
    */
   from: string;
 
   /**
+   * ID of the source cluster.
+   *
    * @generated from field: string cluster = 2;
    */
   cluster: string;
@@ -735,19 +785,21 @@ export const RestorePoliciesRequestSchema: GenMessage<RestorePoliciesRequest> = 
  */
 export type RestorePoliciesResponse = Message<"malachi.v1.RestorePoliciesResponse"> & {
   /**
-   * Created here. Those whose names were taken are left as they are.
+   * Names of the policies that were created.
    *
    * @generated from field: repeated string created = 1;
    */
   created: string[];
 
   /**
+   * Names of the policies that already existed and were not changed.
+   *
    * @generated from field: repeated string kept = 2;
    */
   kept: string[];
 
   /**
-   * Could not be created here, and why.
+   * Policies that could not be created.
    *
    * @generated from field: repeated malachi.v1.PolicyFault failed = 3;
    */
@@ -771,6 +823,8 @@ export type PolicyFault = Message<"malachi.v1.PolicyFault"> & {
   name: string;
 
   /**
+   * Why the policy could not be created.
+   *
    * @generated from field: string why = 2;
    */
   why: string;
@@ -788,29 +842,35 @@ export const PolicyFaultSchema: GenMessage<PolicyFault> = /*@__PURE__*/
  */
 export type RestoreTopicRequest = Message<"malachi.v1.RestoreTopicRequest"> & {
   /**
+   * URL of the source bucket.
+   *
    * @generated from field: string from = 1;
    */
   from: string;
 
   /**
+   * ID of the source cluster.
+   *
    * @generated from field: string cluster = 2;
    */
   cluster: string;
 
   /**
+   * Topic UID from PlanRestore.
+   *
    * @generated from field: string uid = 3;
    */
   uid: string;
 
   /**
-   * Another name for it: it comes back as another topic, and its objects are copied before this returns.
+   * Restore as a new topic with this name. Its objects are copied before the call returns.
    *
    * @generated from field: string as = 4;
    */
   as: string;
 
   /**
-   * What lies in other buckets that do not answer stays away for good, as holes. Else that fails.
+   * Permanently record segments in other, unreachable buckets as holes, instead of failing.
    *
    * @generated from field: bool without_unreachable = 5;
    */
@@ -846,6 +906,8 @@ export const RestoreTopicResponseSchema: GenMessage<RestoreTopicResponse> = /*@_
  */
 export type AdoptTopicRequest = Message<"malachi.v1.AdoptTopicRequest"> & {
   /**
+   * Topic name.
+   *
    * @generated from field: string topic = 1;
    */
   topic: string;
@@ -863,11 +925,15 @@ export const AdoptTopicRequestSchema: GenMessage<AdoptTopicRequest> = /*@__PURE_
  */
 export type AdoptTopicResponse = Message<"malachi.v1.AdoptTopicResponse"> & {
   /**
+   * Number of segments copied.
+   *
    * @generated from field: uint64 segments = 1;
    */
   segments: bigint;
 
   /**
+   * Bytes copied.
+   *
    * @generated from field: uint64 bytes = 2;
    */
   bytes: bigint;

@@ -23,7 +23,7 @@ const (
 
 type HelloRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Who asks, for the log of the one who answers.
+	// The caller, for logging.
 	Broker        uint64 `protobuf:"fixed64,1,opt,name=broker,proto3" json:"broker,omitempty"`
 	RpcAddress    string `protobuf:"bytes,2,opt,name=rpc_address,json=rpcAddress,proto3" json:"rpc_address,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -77,23 +77,23 @@ func (x *HelloRequest) GetRpcAddress() string {
 type HelloResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Broker uint64                 `protobuf:"fixed64,1,opt,name=broker,proto3" json:"broker,omitempty"`
-	// Empty: this broker belongs to no cluster.
+	// Empty if the broker is uninitialized.
 	ClusterId []byte `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// Where this broker says that it is called.
+	// The broker's advertised address.
 	RpcAddress    string `protobuf:"bytes,3,opt,name=rpc_address,json=rpcAddress,proto3" json:"rpc_address,omitempty"`
 	GossipAddress string `protobuf:"bytes,4,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"`
-	// This broker has an order to found.
+	// The broker is configured, or was asked, to bootstrap a cluster.
 	WantsFounding bool `protobuf:"varint,5,opt,name=wants_founding,json=wantsFounding,proto3" json:"wants_founding,omitempty"`
-	// The addresses of that order, sorted; empty for an order to this broker alone.
+	// The sorted founder addresses; empty for a single-broker bootstrap.
 	FoundingList []string `protobuf:"bytes,6,rep,name=founding_list,json=foundingList,proto3" json:"founding_list,omitempty"`
-	// This broker has asked a member to admit it and does not know the answer yet: it is neither of a cluster nor of none.
+	// A Join by this broker has an unknown outcome, so it may already be a member.
 	Joining bool   `protobuf:"varint,7,opt,name=joining,proto3" json:"joining,omitempty"`
 	Level   uint32 `protobuf:"varint,8,opt,name=level,proto3" json:"level,omitempty"`
 	// State and disk of the broker as in the public Broker message; empty until it serves.
 	State          string `protobuf:"bytes,9,opt,name=state,proto3" json:"state,omitempty"`
 	DiskFreeBytes  uint64 `protobuf:"varint,10,opt,name=disk_free_bytes,json=diskFreeBytes,proto3" json:"disk_free_bytes,omitempty"`
 	DiskTotalBytes uint64 `protobuf:"varint,11,opt,name=disk_total_bytes,json=diskTotalBytes,proto3" json:"disk_total_bytes,omitempty"`
-	// The start of this process, as in JoinRequest, once the cluster has registered it.
+	// The start token from JoinRequest, once the cluster has registered it.
 	Start         []byte `protobuf:"bytes,12,opt,name=start,proto3" json:"start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -220,11 +220,12 @@ type JoinRequest struct {
 	RaftAddress   string                 `protobuf:"bytes,3,opt,name=raft_address,json=raftAddress,proto3" json:"raft_address,omitempty"`
 	ApiAddress    string                 `protobuf:"bytes,4,opt,name=api_address,json=apiAddress,proto3" json:"api_address,omitempty"`
 	GossipAddress string                 `protobuf:"bytes,5,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"`
-	// The highest level that the new broker understands.
+	// The highest feature level that the broker supports.
 	Level      uint32            `protobuf:"varint,6,opt,name=level,proto3" json:"level,omitempty"`
 	Attributes map[string]string `protobuf:"bytes,7,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// A start of a broker that has a disk: its boot, how far its journal was before, and 16 bytes drawn for this start. The member registers it, so that of
-	// a folder and its copy one is refused before it takes part in anything.
+	// Set by a restarting broker: its boot number, its previous journal position, and a random
+	// 16-byte start token. The member registers them, so that a cloned data directory is refused
+	// before it participates.
 	Boot          uint64 `protobuf:"varint,8,opt,name=boot,proto3" json:"boot,omitempty"`
 	JournalGroup  uint64 `protobuf:"varint,9,opt,name=journal_group,json=journalGroup,proto3" json:"journal_group,omitempty"`
 	Start         []byte `protobuf:"bytes,10,opt,name=start,proto3" json:"start,omitempty"`
@@ -343,16 +344,17 @@ func (x *JoinRequest) GetOpsAddress() string {
 type JoinResponse struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId []byte                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// Not empty: the broker will never be admitted as it is, and why.
+	// If set, the reason why the broker is permanently refused.
 	Refused string `protobuf:"bytes,2,opt,name=refused,proto3" json:"refused,omitempty"`
-	// Brokers of the cluster, so that the new one finds them before it has heard of them.
+	// Addresses of the members, for use until the new broker has the metadata.
 	Known []*KnownBroker `protobuf:"bytes,3,rep,name=known,proto3" json:"known,omitempty"`
-	// How often the broker's metadata replicas were given to others because it was away for too long.
+	// Number of times that the broker's Raft replicas were retired after a long outage.
 	Generation uint32 `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"`
-	// What is registered of the broker, if it was there before: its boot, and how far its journal was. A disk that falls short was cloned or rolled back.
+	// The broker's previously registered boot number and journal position. A disk with lower values
+	// was cloned or rolled back.
 	RegisteredBoot  uint64 `protobuf:"varint,5,opt,name=registered_boot,json=registeredBoot,proto3" json:"registered_boot,omitempty"`
 	RegisteredGroup uint64 `protobuf:"varint,6,opt,name=registered_group,json=registeredGroup,proto3" json:"registered_group,omitempty"`
-	// The start that the request told of is registered.
+	// Whether the start in the request was registered.
 	Registered    bool `protobuf:"varint,7,opt,name=registered,proto3" json:"registered,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -507,7 +509,7 @@ func (x *KnownBroker) GetGossipAddress() string {
 
 type InitRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Found although a seed can't be asked whether it belongs to a cluster.
+	// Bootstrap even if a seed is unreachable and may belong to a cluster.
 	IgnoreUnreachable bool `protobuf:"varint,1,opt,name=ignore_unreachable,json=ignoreUnreachable,proto3" json:"ignore_unreachable,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -594,7 +596,7 @@ func (x *InitResponse) GetClusterId() []byte {
 	return nil
 }
 
-// What a member tells of itself by gossip: at most 512 bytes, encoded.
+// MemberMeta is a broker's gossip payload. It is at most 512 bytes when encoded.
 type MemberMeta struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId   []byte                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -605,11 +607,11 @@ type MemberMeta struct {
 	RaftAddress string                 `protobuf:"bytes,6,opt,name=raft_address,json=raftAddress,proto3" json:"raft_address,omitempty"`
 	Attributes  map[string]string      `protobuf:"bytes,7,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	Version     string                 `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"`
-	// The highest level that it understands.
+	// The highest feature level that the broker supports.
 	Level uint32 `protobuf:"varint,9,opt,name=level,proto3" json:"level,omitempty"`
-	// How busy it is, in thousandths.
+	// Load, in thousandths.
 	Load uint32 `protobuf:"varint,10,opt,name=load,proto3" json:"load,omitempty"`
-	// As HelloResponse.state: a broker whose storage has failed, or is full, gets nothing new.
+	// As in HelloResponse. Brokers with failed or full storage get no new segments.
 	State         string `protobuf:"bytes,11,opt,name=state,proto3" json:"state,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

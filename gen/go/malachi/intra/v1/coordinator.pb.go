@@ -340,7 +340,7 @@ func (x *BlockedRange) GetBy() string {
 type ResolveRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Segment *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
-	// Neither: nothing is changed.
+	// Without lost_from and give_up, the call only reports.
 	LostFrom      *uint64 `protobuf:"varint,2,opt,name=lost_from,json=lostFrom,proto3,oneof" json:"lost_from,omitempty"`
 	GiveUp        bool    `protobuf:"varint,3,opt,name=give_up,json=giveUp,proto3" json:"give_up,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -536,9 +536,9 @@ func (x *ResolveCopy) GetFault() string {
 
 type ReplaceRangesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One to split, or two to merge, by position.
+	// One range to split, or two to merge, in keyspace order.
 	Ranges []*RangeKey `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	// The topic must not have more ranges at a time because of it; 0: as many as a topic may have.
+	// Maximum number of active ranges afterwards; 0 uses the hard limit.
 	AtMost        uint32 `protobuf:"varint,2,opt,name=at_most,json=atMost,proto3" json:"at_most,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -590,7 +590,7 @@ func (x *ReplaceRangesRequest) GetAtMost() uint32 {
 
 type ReplaceRangesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What took their place, by position.
+	// The new ranges, in keyspace order.
 	Ranges        []*RangeKey `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

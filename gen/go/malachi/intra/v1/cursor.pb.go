@@ -21,13 +21,14 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Cursor is the body of a cursor token. The format is frozen: tokens live for years in other people's databases.
+// Cursor is the body of a cursor token. The format is frozen, because applications store tokens
+// indefinitely.
 type Cursor struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	TopicUid []byte                 `protobuf:"bytes,1,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
 	// In keyspace order.
 	Positions []*CursorPosition `protobuf:"bytes,2,rep,name=positions,proto3" json:"positions,omitempty"`
-	// Index of the position that is read first next.
+	// Index of the position at which the next read starts.
 	Rotation      uint32 `protobuf:"varint,3,opt,name=rotation,proto3" json:"rotation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -84,7 +85,7 @@ func (x *Cursor) GetRotation() uint32 {
 	return 0
 }
 
-// CursorPosition says that of the slice everything below offset in the range was delivered.
+// CursorPosition means that the slice's records below offset in the range were delivered.
 type CursorPosition struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Timeline      uint64                 `protobuf:"varint,1,opt,name=timeline,proto3" json:"timeline,omitempty"`
@@ -165,7 +166,7 @@ func (x *CursorPosition) GetOffset() uint64 {
 type MemberCursor struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Member []byte                 `protobuf:"bytes,1,opt,name=member,proto3" json:"member,omitempty"`
-	// The group's when the cursor was made.
+	// The group's generation when the cursor was issued.
 	Generation uint64 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
 	// The part of the topic that the member reads.
 	At            *Cursor `protobuf:"bytes,3,opt,name=at,proto3" json:"at,omitempty"`

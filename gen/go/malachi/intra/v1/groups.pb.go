@@ -75,7 +75,7 @@ func (x *ReplicaRequest) GetNumber() uint32 {
 
 type ReplicaResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Who answers, and under which boot.
+	// The responding broker.
 	Broker        uint64 `protobuf:"fixed64,1,opt,name=broker,proto3" json:"broker,omitempty"`
 	Boot          uint64 `protobuf:"varint,2,opt,name=boot,proto3" json:"boot,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -172,9 +172,9 @@ func (x *NumbersRequest) GetBroker() uint64 {
 
 type NumbersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The broker was removed from the cluster, for ever.
+	// The broker was permanently removed from the cluster.
 	Removed bool `protobuf:"varint,1,opt,name=removed,proto3" json:"removed,omitempty"`
-	// By group; those without a quorum are missing.
+	// Replica number by group. Groups without a quorum are omitted.
 	Numbers       map[uint64]uint32 `protobuf:"bytes,2,rep,name=numbers,proto3" json:"numbers,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

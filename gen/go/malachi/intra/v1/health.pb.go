@@ -61,7 +61,7 @@ type ProbeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A write to one of the broker's disks is overdue.
 	DiskStalled bool `protobuf:"varint,1,opt,name=disk_stalled,json=diskStalled,proto3" json:"disk_stalled,omitempty"`
-	// The brokers that did not answer its last probe.
+	// The brokers that did not respond to its last probe.
 	Unreachable   []uint64 `protobuf:"fixed64,2,rep,packed,name=unreachable,proto3" json:"unreachable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

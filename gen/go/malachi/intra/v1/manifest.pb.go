@@ -26,7 +26,7 @@ type ManifestTopicState int32
 const (
 	ManifestTopicState_MANIFEST_TOPIC_STATE_UNSPECIFIED ManifestTopicState = 0
 	ManifestTopicState_MANIFEST_TOPIC_STATE_ACTIVE      ManifestTopicState = 1
-	// Deleted: nothing of it comes back.
+	// The topic was deleted and is not restored.
 	ManifestTopicState_MANIFEST_TOPIC_STATE_DELETING ManifestTopicState = 2
 )
 
@@ -179,7 +179,7 @@ func (ManifestSegmentState) EnumDescriptor() ([]byte, []int) {
 	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{2}
 }
 
-// One applied state of a topic.
+// A snapshot of a topic's metadata.
 type TopicManifest struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId   []byte                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -192,15 +192,15 @@ type TopicManifest struct {
 	Labels             []*Label `protobuf:"bytes,7,rep,name=labels,proto3" json:"labels,omitempty"`
 	DeletionProtection bool     `protobuf:"varint,8,opt,name=deletion_protection,json=deletionProtection,proto3" json:"deletion_protection,omitempty"`
 	InitialRanges      uint32   `protobuf:"varint,9,opt,name=initial_ranges,json=initialRanges,proto3" json:"initial_ranges,omitempty"`
-	// Name of the policy that it is bound to; empty: "default".
+	// Name of the topic's policy; empty means "default".
 	Policy string `protobuf:"bytes,10,opt,name=policy,proto3" json:"policy,omitempty"`
-	// URLs that objects name by their place here, from 1.
+	// Bucket URLs, which objects reference by 1-based index.
 	Buckets []string `protobuf:"bytes,11,rep,name=buckets,proto3" json:"buckets,omitempty"`
-	// Names under which objects lie that are not this cluster's own, by their place here, from 1.
+	// Key prefixes of objects that other clusters or topics wrote, referenced by 1-based index.
 	Origins []*ManifestOrigin `protobuf:"bytes,12,rep,name=origins,proto3" json:"origins,omitempty"`
-	// By (timeline, seq).
+	// Sorted by (timeline, seq).
 	Ranges []*ManifestRange `protobuf:"bytes,13,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	// A body of GroupFrontiers.
+	// An encoded GroupFrontiers.
 	Groups        *ManifestSection `protobuf:"bytes,14,opt,name=groups,proto3" json:"groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -334,7 +334,7 @@ func (x *TopicManifest) GetGroups() *ManifestSection {
 	return nil
 }
 
-// Whose name an object bears.
+// The cluster and topic in an object's key.
 type ManifestOrigin struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId     []byte                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -395,14 +395,14 @@ type ManifestRange struct {
 	SliceDepth  uint32                 `protobuf:"varint,4,opt,name=slice_depth,json=sliceDepth,proto3" json:"slice_depth,omitempty"`
 	State       ManifestRangeState     `protobuf:"varint,5,opt,name=state,proto3,enum=malachi.internal.v1.ManifestRangeState" json:"state,omitempty"`
 	Parents     []*ManifestParent      `protobuf:"bytes,6,rep,name=parents,proto3" json:"parents,omitempty"`
-	// First offset still there.
+	// First retained offset.
 	Start uint64 `protobuf:"varint,7,opt,name=start,proto3" json:"start,omitempty"`
-	// End of the closed segments.
+	// End of the sealed segments.
 	SealedEnd   uint64 `protobuf:"varint,8,opt,name=sealed_end,json=sealedEnd,proto3" json:"sealed_end,omitempty"`
 	NextSegment uint32 `protobuf:"varint,9,opt,name=next_segment,json=nextSegment,proto3" json:"next_segment,omitempty"`
-	// By seq; at most the last one is open.
+	// Sorted by seq. Only the last can be open.
 	Segments []*ManifestSegment `protobuf:"bytes,10,rep,name=segments,proto3" json:"segments,omitempty"`
-	// A restore has ended it at what it could bring back: what lay beyond is lost.
+	// A restore sealed the range. Any records past its end are lost.
 	Restored      bool `protobuf:"varint,11,opt,name=restored,proto3" json:"restored,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -602,7 +602,7 @@ type ManifestSegment struct {
 	Digest    uint64        `protobuf:"fixed64,6,opt,name=digest,proto3" json:"digest,omitempty"`
 	SealTime  int64         `protobuf:"fixed64,7,opt,name=seal_time,json=sealTime,proto3" json:"seal_time,omitempty"`
 	Loss      *ManifestLoss `protobuf:"bytes,8,opt,name=loss,proto3" json:"loss,omitempty"`
-	// Newest name that an upload was given; 0: none.
+	// Latest upload attempt; 0 if none.
 	Attempt       uint32          `protobuf:"varint,9,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	Object        *ManifestObject `protobuf:"bytes,10,opt,name=object,proto3" json:"object,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -709,11 +709,11 @@ func (x *ManifestSegment) GetObject() *ManifestObject {
 	return nil
 }
 
-// What is lost of a segment: everything from an offset on.
+// The loss of a segment's records from an offset to its end.
 type ManifestLoss struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	LostFrom uint64                 `protobuf:"varint,1,opt,name=lost_from,json=lostFrom,proto3" json:"lost_from,omitempty"`
-	// Of what remains.
+	// Size of the remaining data.
 	DataBytes uint64 `protobuf:"varint,2,opt,name=data_bytes,json=dataBytes,proto3" json:"data_bytes,omitempty"`
 	Digest    uint64 `protobuf:"fixed64,3,opt,name=digest,proto3" json:"digest,omitempty"`
 	Time      int64  `protobuf:"fixed64,4,opt,name=time,proto3" json:"time,omitempty"`
@@ -791,13 +791,13 @@ func (x *ManifestLoss) GetCountUnknown() bool {
 // The object that holds a segment: data and footer.
 type ManifestObject struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The one in its name.
+	// The attempt number in the object's key.
 	Attempt uint32 `protobuf:"varint,1,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	Bytes   uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// Place in buckets.
+	// 1-based index into buckets.
 	Bucket uint32 `protobuf:"varint,3,opt,name=bucket,proto3" json:"bucket,omitempty"`
 	Time   int64  `protobuf:"fixed64,4,opt,name=time,proto3" json:"time,omitempty"`
-	// Place in origins; 0: the name is this cluster's and topic's own.
+	// 1-based index into origins; 0 means this cluster and topic.
 	Origin        uint32 `protobuf:"varint,5,opt,name=origin,proto3" json:"origin,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -868,7 +868,7 @@ func (x *ManifestObject) GetOrigin() uint32 {
 	return 0
 }
 
-// A part of a manifest with a version of its own. Absent where it has nothing to say.
+// A separately versioned part of a manifest, omitted if empty.
 type ManifestSection struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Version       uint32                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
@@ -921,7 +921,7 @@ func (x *ManifestSection) GetBody() []byte {
 	return nil
 }
 
-// Version 1 of the groups' section. By name.
+// Version 1 of the groups section, sorted by name.
 type GroupFrontiers struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Groups        []*GroupFrontier       `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
@@ -970,7 +970,7 @@ type GroupFrontier struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Name       string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Generation uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
-	// Everything below was delivered. Its topic is the manifest's.
+	// The committed position in the manifest's topic.
 	Frontier      *Cursor `protobuf:"bytes,3,opt,name=frontier,proto3" json:"frontier,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1027,13 +1027,13 @@ func (x *GroupFrontier) GetFrontier() *Cursor {
 	return nil
 }
 
-// Where the consumer groups of a topic stand. It has versions of its own.
+// A separately versioned backup of a topic's consumer group positions.
 type GroupsManifest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId []byte                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	TopicUid  []byte                 `protobuf:"bytes,2,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
 	Version   uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
-	// By name.
+	// Sorted by name.
 	Groups        []*GroupPlace `protobuf:"bytes,4,rep,name=groups,proto3" json:"groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1101,9 +1101,9 @@ type GroupPlace struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Name       string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Generation uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
-	// Everything below was worked off. Its topic is the manifest's.
+	// The committed position in the manifest's topic.
 	Frontier *Cursor `protobuf:"bytes,3,opt,name=frontier,proto3" json:"frontier,omitempty"`
-	// When that was recorded.
+	// Time of the last commit.
 	CommitTime    int64 `protobuf:"fixed64,4,opt,name=commit_time,json=commitTime,proto3" json:"commit_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1167,13 +1167,13 @@ func (x *GroupPlace) GetCommitTime() int64 {
 	return 0
 }
 
-// What is cluster-wide, of one state of root. No secrets.
+// A snapshot of the cluster-wide settings in the root group. It contains no secrets.
 type ClusterManifest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId []byte                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	Version   uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
 	Level     uint32                 `protobuf:"varint,3,opt,name=level,proto3" json:"level,omitempty"`
-	// By name.
+	// Sorted by name.
 	Policies      []*ManifestPolicy `protobuf:"bytes,4,rep,name=policies,proto3" json:"policies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1241,7 +1241,7 @@ type ManifestPolicy struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Name    string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Version uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
-	// By key. A field that is not here is unset.
+	// Sorted by key. Omitted settings are unset.
 	Settings      []*ManifestSetting `protobuf:"bytes,3,rep,name=settings,proto3" json:"settings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1377,7 +1377,7 @@ type isManifestSetting_Value interface {
 }
 
 type ManifestSetting_Text struct {
-	// As the command line writes it.
+	// The value in CLI syntax.
 	Text string `protobuf:"bytes,2,opt,name=text,proto3,oneof"`
 }
 

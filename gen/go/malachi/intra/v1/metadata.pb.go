@@ -180,11 +180,11 @@ type ReplicaChange int32
 
 const (
 	ReplicaChange_REPLICA_CHANGE_UNSPECIFIED ReplicaChange = 0
-	// The broker is to get a copy. Until it is confirmed it counts for nothing.
+	// The broker will receive a replica, which does not count until it is confirmed.
 	ReplicaChange_REPLICA_CHANGE_INCOMING ReplicaChange = 1
-	// The incoming broker holds a proved copy.
+	// The incoming broker has a verified replica.
 	ReplicaChange_REPLICA_CHANGE_CONFIRM ReplicaChange = 2
-	// The broker holds no copy any more, or none that counts: it may be deleted.
+	// The broker's replica no longer counts and may be deleted.
 	ReplicaChange_REPLICA_CHANGE_DROP ReplicaChange = 3
 )
 
@@ -471,7 +471,7 @@ func (TopicState) EnumDescriptor() ([]byte, []int) {
 
 type MetadataCommand struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The level that introduced this command. A replica of a lower level stops without applying it.
+	// The feature level that introduced this command. A replica that does not support it stops.
 	Level uint32 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
 	// Types that are valid to be assigned to Body:
 	//
@@ -896,7 +896,7 @@ func (*MetadataCommand_ChangeGroups) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_ExpireGroups) isMetadataCommand_Body() {}
 
-// Changes of consumer groups, one after the other. Each is applied or refused for itself.
+// A sequence of consumer group changes. Each is applied or refused independently.
 type ChangeGroups struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Changes       []*GroupChange         `protobuf:"bytes,1,rep,name=changes,proto3" json:"changes,omitempty"`
@@ -1084,7 +1084,7 @@ func (x *GroupChange) GetForce() bool {
 type WorkedPosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	At    *CursorPosition        `protobuf:"bytes,1,opt,name=at,proto3" json:"at,omitempty"`
-	// The member has nothing from there on in hand.
+	// The member holds no fetched records after this position.
 	Idle          bool `protobuf:"varint,2,opt,name=idle,proto3" json:"idle,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1134,7 +1134,7 @@ func (x *WorkedPosition) GetIdle() bool {
 	return false
 }
 
-// A consumer group as recorded.
+// The stored state of a consumer group.
 type GroupRecord struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	TopicUid   []byte                 `protobuf:"bytes,1,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
@@ -1237,7 +1237,8 @@ func (x *GroupRecord) GetIdleSince() int64 {
 	return 0
 }
 
-// Marks the memberless groups of a topic as idle, and deletes those that have been idle for max_idle. Level 4.
+// Marks the memberless groups of a topic as idle, and deletes those that have been idle for
+// max_idle. Level 4.
 type ExpireGroups struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	TopicName string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
@@ -1387,7 +1388,7 @@ func (x *GroupMember) GetSessionMs() uint32 {
 type GroupPosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	At    *CursorPosition        `protobuf:"bytes,1,opt,name=at,proto3" json:"at,omitempty"`
-	// Places in the list of members, from 1 on. 0: nobody.
+	// 1-based index into members, as is next; 0 means none.
 	Owner         uint32 `protobuf:"varint,2,opt,name=owner,proto3" json:"owner,omitempty"`
 	Next          uint32 `protobuf:"varint,3,opt,name=next,proto3" json:"next,omitempty"`
 	Since         uint64 `protobuf:"varint,4,opt,name=since,proto3" json:"since,omitempty"`
@@ -1453,7 +1454,7 @@ func (x *GroupPosition) GetSince() uint64 {
 	return 0
 }
 
-// Tells a vnode the cluster's level, which is that of the command. From then on the defaults and bounds of that level decide.
+// Switches the shard to the defaults and limits of the command's feature level.
 type AdoptLevel struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -1490,7 +1491,7 @@ func (*AdoptLevel) Descriptor() ([]byte, []int) {
 	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{8}
 }
 
-// The first command of a vnode: what it owns.
+// The first command of a shard. It assigns the shard's arcs of the hash ring.
 type InitVnode struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Vnode         uint32                 `protobuf:"varint,1,opt,name=vnode,proto3" json:"vnode,omitempty"`
@@ -1622,7 +1623,7 @@ type CreateTopic struct {
 	Labels             []*Label `protobuf:"bytes,5,rep,name=labels,proto3" json:"labels,omitempty"`
 	DeletionProtection bool     `protobuf:"varint,6,opt,name=deletion_protection,json=deletionProtection,proto3" json:"deletion_protection,omitempty"`
 	Time               int64    `protobuf:"fixed64,7,opt,name=time,proto3" json:"time,omitempty"`
-	// Name of the policy that it is bound to; empty: "default".
+	// Name of the topic's policy; empty means "default".
 	Policy        string `protobuf:"bytes,8,opt,name=policy,proto3" json:"policy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1870,10 +1871,10 @@ func (x *UpdateTopic) GetPolicy() string {
 type DeleteTopic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Empty: whichever bears the name.
+	// Empty matches any topic with the name.
 	Uid   []byte `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
 	Nonce []byte `protobuf:"bytes,3,opt,name=nonce,proto3" json:"nonce,omitempty"`
-	// 0: any.
+	// 0 disables the check.
 	ExpectVersion uint64 `protobuf:"varint,4,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
 	Time          int64  `protobuf:"fixed64,5,opt,name=time,proto3" json:"time,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2114,7 +2115,7 @@ type OpenSegment struct {
 	TopicName string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
 	TopicUid  []byte                 `protobuf:"bytes,2,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
 	Range     *RangeKey              `protobuf:"bytes,3,opt,name=range,proto3" json:"range,omitempty"`
-	// Seq that the segment takes: the compare-and-set on the range's tail.
+	// Seq of the new segment, used as a compare-and-set on the range's tail.
 	Seq               uint32   `protobuf:"varint,4,opt,name=seq,proto3" json:"seq,omitempty"`
 	Base              uint64   `protobuf:"varint,5,opt,name=base,proto3" json:"base,omitempty"`
 	Nonce             []byte   `protobuf:"bytes,6,opt,name=nonce,proto3" json:"nonce,omitempty"`
@@ -2253,14 +2254,14 @@ type SealSegment struct {
 	Digest              uint64                 `protobuf:"fixed64,7,opt,name=digest,proto3" json:"digest,omitempty"`
 	ProducerTableDigest uint64                 `protobuf:"fixed64,8,opt,name=producer_table_digest,json=producerTableDigest,proto3" json:"producer_table_digest,omitempty"`
 	ProducerTableBytes  uint32                 `protobuf:"varint,9,opt,name=producer_table_bytes,json=producerTableBytes,proto3" json:"producer_table_bytes,omitempty"`
-	// Who voted. Recorded in the log, not in the state.
+	// Brokers that responded to the fence. Recorded in the log, not in the state.
 	Votes  []uint64   `protobuf:"fixed64,10,rep,packed,name=votes,proto3" json:"votes,omitempty"`
 	Time   int64      `protobuf:"fixed64,11,opt,name=time,proto3" json:"time,omitempty"`
 	Reason SealReason `protobuf:"varint,12,opt,name=reason,proto3,enum=malachi.internal.v1.SealReason" json:"reason,omitempty"`
-	// The segment that takes the appends from here on; its topic, range and base must fit the seal.
+	// The successor segment. Its topic, range and base must match the seal.
 	Next *OpenSegment `protobuf:"bytes,13,opt,name=next,proto3" json:"next,omitempty"`
-	// Replicas that are gone for good and count as votes for the base, by an operator's order (reason OPERATOR). What they held beyond
-	// the end is recorded as lost.
+	// Replicas that an operator declared lost (reason OPERATOR). They count as fence responses at the
+	// base offset, and anything they held past the end is recorded as lost.
 	Gone          []uint64 `protobuf:"fixed64,14,rep,packed,name=gone,proto3" json:"gone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2394,16 +2395,16 @@ func (x *SealSegment) GetGone() []uint64 {
 	return nil
 }
 
-// Level 3. Ends ranges for ever and puts others in their place, which follow from them: two halves of one, or the one that two halves make.
+// Seals ranges and creates their children: a split or a merge. Level 3.
 type ReplaceRanges struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	TopicName string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
 	TopicUid  []byte                 `protobuf:"bytes,2,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
-	// One to split, or two to merge, by position.
+	// One range to split, or two to merge, in keyspace order.
 	Ranges []*RangeKey `protobuf:"bytes,3,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	// Of their open segments, without a next one.
+	// Seals of the ranges' open segments, without successors.
 	Seals []*SealSegment `protobuf:"bytes,4,rep,name=seals,proto3" json:"seals,omitempty"`
-	// The topic must not have more ranges at a time because of it; 0: as many as a topic may have.
+	// Maximum number of active ranges afterwards; 0 uses the hard limit.
 	AtMost        uint32 `protobuf:"varint,5,opt,name=at_most,json=atMost,proto3" json:"at_most,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2474,21 +2475,23 @@ func (x *ReplaceRanges) GetAtMost() uint32 {
 	return 0
 }
 
-// Changes who holds copies of a sealed segment.
+// Changes the replica set of a sealed segment.
 type UpdateReplicas struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	TopicName string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
 	TopicUid  []byte                 `protobuf:"bytes,2,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
 	Segment   *SegmentKey            `protobuf:"bytes,3,opt,name=segment,proto3" json:"segment,omitempty"`
-	// The replica version that the caller saw: a compare-and-set.
+	// Expected replica version, for compare-and-set.
 	ExpectVersion uint64        `protobuf:"varint,4,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
 	Change        ReplicaChange `protobuf:"varint,5,opt,name=change,proto3,enum=malachi.internal.v1.ReplicaChange" json:"change,omitempty"`
 	Broker        uint64        `protobuf:"fixed64,6,opt,name=broker,proto3" json:"broker,omitempty"`
-	// Confirm: the boot under which the broker has proved its copy. Recorded in the log, not in the state.
+	// For CONFIRM: the boot in which the broker verified its replica. Recorded in the log, not in the
+	// state.
 	Boot uint64 `protobuf:"varint,7,opt,name=boot,proto3" json:"boot,omitempty"`
-	// Drop: the broker is decommissioned or removed, so the copy may go although fewer than wanted stay.
+	// For DROP: the broker is decommissioned or removed, so the drop may leave the segment
+	// under-replicated.
 	Gone bool `protobuf:"varint,8,opt,name=gone,proto3" json:"gone,omitempty"`
-	// Drop: how many copies the topic's policy wants now. 0: the replication factor recorded at the open.
+	// For DROP: the policy's current replication factor; 0 uses the one recorded at open.
 	Wanted        uint32 `protobuf:"varint,9,opt,name=wanted,proto3" json:"wanted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2587,7 +2590,7 @@ func (x *UpdateReplicas) GetWanted() uint32 {
 	return 0
 }
 
-// Records by an operator's order that a sealed segment has lost everything from an offset on.
+// Records an operator's declaration that records of a sealed segment are lost.
 type ResolveSegment struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	TopicName string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
@@ -2595,13 +2598,13 @@ type ResolveSegment struct {
 	Segment   *SegmentKey            `protobuf:"bytes,3,opt,name=segment,proto3" json:"segment,omitempty"`
 	Nonce     []byte                 `protobuf:"bytes,4,opt,name=nonce,proto3" json:"nonce,omitempty"`
 	LostFrom  uint64                 `protobuf:"varint,5,opt,name=lost_from,json=lostFrom,proto3" json:"lost_from,omitempty"`
-	// Of what remains: length of header and batches, and digest.
+	// Size of the remaining header and batches, which digest also covers.
 	DataBytes uint64 `protobuf:"varint,6,opt,name=data_bytes,json=dataBytes,proto3" json:"data_bytes,omitempty"`
 	Digest    uint64 `protobuf:"fixed64,7,opt,name=digest,proto3" json:"digest,omitempty"`
 	Time      int64  `protobuf:"fixed64,8,opt,name=time,proto3" json:"time,omitempty"`
-	// The replica version that the caller saw: a compare-and-set.
+	// Expected replica version, for compare-and-set.
 	ExpectVersion uint64 `protobuf:"varint,9,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
-	// Places before lost_from that nobody holds any more, in order. data_bytes and digest are with what stands there instead.
+	// Lost spans before lost_from, in order. data_bytes and digest include their placeholders.
 	Places        []*LostPlace `protobuf:"bytes,10,rep,name=places,proto3" json:"places,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2707,15 +2710,16 @@ func (x *ResolveSegment) GetPlaces() []*LostPlace {
 	return nil
 }
 
-// Names the next object of a sealed segment: an upload may begin under it. Every earlier name that is not the object's is condemned by it.
+// Reserves the next object key of a sealed segment for an upload. All earlier keys, except that of
+// the recorded object, become garbage.
 type RaiseAttempt struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	TopicName string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
 	TopicUid  []byte                 `protobuf:"bytes,2,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
 	Segment   *SegmentKey            `protobuf:"bytes,3,opt,name=segment,proto3" json:"segment,omitempty"`
-	// The attempt that the caller saw: a compare-and-set.
+	// Expected attempt, for compare-and-set.
 	ExpectAttempt uint32 `protobuf:"varint,4,opt,name=expect_attempt,json=expectAttempt,proto3" json:"expect_attempt,omitempty"`
-	// The segment may have an object, which is to be made anew and stays until the new one is recorded.
+	// Allows replacing an existing object, which stays until the new one is recorded.
 	Renew         bool `protobuf:"varint,5,opt,name=renew,proto3" json:"renew,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2786,20 +2790,20 @@ func (x *RaiseAttempt) GetRenew() bool {
 	return false
 }
 
-// Makes an object exist: the only command that does.
+// Records a completed upload. Only this command makes an uploaded object live.
 type MarkTiered struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	TopicName string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
 	TopicUid  []byte                 `protobuf:"bytes,2,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
 	Segment   *SegmentKey            `protobuf:"bytes,3,opt,name=segment,proto3" json:"segment,omitempty"`
-	// Must be the current one.
+	// Must be the current attempt.
 	Attempt uint32 `protobuf:"varint,4,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// Of the bytes that were sent: must be what the record says is left of the segment.
+	// Size of the uploaded data. It and digest must match the segment's metadata.
 	DataBytes uint64 `protobuf:"varint,5,opt,name=data_bytes,json=dataBytes,proto3" json:"data_bytes,omitempty"`
 	Digest    uint64 `protobuf:"fixed64,6,opt,name=digest,proto3" json:"digest,omitempty"`
-	// Length of the object, footer included, as the store has confirmed it.
+	// Size of the object including the footer, as confirmed by the store.
 	ObjectBytes uint64 `protobuf:"varint,7,opt,name=object_bytes,json=objectBytes,proto3" json:"object_bytes,omitempty"`
-	// Where it lies: a bucket URL.
+	// Bucket URL.
 	Bucket        string `protobuf:"bytes,8,opt,name=bucket,proto3" json:"bucket,omitempty"`
 	Time          int64  `protobuf:"fixed64,9,opt,name=time,proto3" json:"time,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2899,7 +2903,8 @@ func (x *MarkTiered) GetTime() int64 {
 	return 0
 }
 
-// Takes an object off the record that does not hold what it should, while local copies do. Its name is never used again.
+// Removes a missing or corrupt object from the metadata while local copies exist. Its key is never
+// reused.
 type ForgetObject struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	TopicName     string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
@@ -2968,13 +2973,13 @@ func (x *ForgetObject) GetAttempt() uint32 {
 	return 0
 }
 
-// Lowers the number of local copies that are wanted of a tiered segment.
+// Evicts a tiered segment by lowering its target number of local copies.
 type DropLocal struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	TopicName string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
 	TopicUid  []byte                 `protobuf:"bytes,2,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
 	Segment   *SegmentKey            `protobuf:"bytes,3,opt,name=segment,proto3" json:"segment,omitempty"`
-	// The replica version that the caller saw: a compare-and-set.
+	// Expected replica version, for compare-and-set.
 	ExpectVersion uint64 `protobuf:"varint,4,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
 	Wanted        uint32 `protobuf:"varint,5,opt,name=wanted,proto3" json:"wanted,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3046,7 +3051,8 @@ func (x *DropLocal) GetWanted() uint32 {
 	return 0
 }
 
-// Moves the start of a range to the end of a closed segment: what lies before is to be deleted.
+// Advances the start of a range to the end of a sealed segment, which marks all earlier data for
+// deletion.
 type AdvanceStart struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	TopicName     string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
@@ -3123,16 +3129,17 @@ func (x *AdvanceStart) GetTime() int64 {
 	return 0
 }
 
-// Makes the times of a topic's closed segments good after a clock has jumped.
+// Corrects the timestamps of a topic's sealed segments after a clock jump.
 type CorrectTimes struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	TopicName string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
 	TopicUid  []byte                 `protobuf:"bytes,2,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
-	// Set back: times beyond this become now, if the topic is at this version.
+	// After a backward jump: times later than this become now, if the topic is at expect_version.
 	Beyond        int64  `protobuf:"fixed64,3,opt,name=beyond,proto3" json:"beyond,omitempty"`
 	Now           int64  `protobuf:"fixed64,4,opt,name=now,proto3" json:"now,omitempty"`
 	ExpectVersion uint64 `protobuf:"varint,5,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
-	// Set ahead, where by is not 0: times until then get so much more, once for each until.
+	// After a forward jump (by is not 0): times up to this one advance by that amount, once per value
+	// of until.
 	Until         int64 `protobuf:"fixed64,6,opt,name=until,proto3" json:"until,omitempty"`
 	By            int64 `protobuf:"varint,7,opt,name=by,proto3" json:"by,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3218,13 +3225,13 @@ func (x *CorrectTimes) GetBy() int64 {
 	return 0
 }
 
-// Drops the entries of segments that lie wholly before the start. Their seqs are never used again.
+// Removes the metadata of segments before the range's start. Their seqs are never reused.
 type ForgetSegments struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	TopicName string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
 	TopicUid  []byte                 `protobuf:"bytes,2,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
 	Range     *RangeKey              `protobuf:"bytes,3,opt,name=range,proto3" json:"range,omitempty"`
-	// Entries below this seq go.
+	// Segments below this seq are removed.
 	BeforeSeq     uint32 `protobuf:"varint,4,opt,name=before_seq,json=beforeSeq,proto3" json:"before_seq,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3288,12 +3295,12 @@ func (x *ForgetSegments) GetBeforeSeq() uint32 {
 	return 0
 }
 
-// Begins to bring back a topic from a bucket. Until FinishImport nobody finds it by its name.
+// Starts restoring a topic. It is not visible by name until FinishImport.
 type ImportTopic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic as it will be. Its ranges count and its nonce is that of the import.
+	// The restored topic, including its number of ranges. Its nonce identifies the import.
 	Topic *TopicRecord `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Without their segments, which follow by ImportSegments.
+	// The ranges without their segments, which ImportSegments adds.
 	Ranges        []*RangeRecord `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3343,13 +3350,13 @@ func (x *ImportTopic) GetRanges() []*RangeRecord {
 	return nil
 }
 
-// Adds closed segments to a range of a topic that is being imported.
+// Adds sealed segments to a range of a topic that is being imported.
 type ImportSegments struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	TopicName string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
 	TopicUid  []byte                 `protobuf:"bytes,2,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
 	Range     *RangeKey              `protobuf:"bytes,3,opt,name=range,proto3" json:"range,omitempty"`
-	// How many the range has: a compare-and-set.
+	// Expected number of segments in the range, for compare-and-set.
 	Have          uint32           `protobuf:"varint,4,opt,name=have,proto3" json:"have,omitempty"`
 	Segments      []*SegmentRecord `protobuf:"bytes,5,rep,name=segments,proto3" json:"segments,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3421,7 +3428,7 @@ func (x *ImportSegments) GetSegments() []*SegmentRecord {
 	return nil
 }
 
-// Makes an imported topic live, or drops what was imported.
+// Activates an imported topic, or aborts the import.
 type FinishImport struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	TopicName     string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
@@ -3490,19 +3497,19 @@ func (x *FinishImport) GetAbort() bool {
 	return false
 }
 
-// What a command answers. It never depends on anything but the state and the command.
+// The result of a command. It depends only on the state and the command.
 type MetadataResult struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Outcome Outcome                `protobuf:"varint,1,opt,name=outcome,proto3,enum=malachi.internal.v1.Outcome" json:"outcome,omitempty"`
-	// The command's effect was there already: it, or an earlier copy of it, was applied before.
+	// The command had already been applied.
 	Already     bool   `protobuf:"varint,2,opt,name=already,proto3" json:"already,omitempty"`
 	Uid         []byte `protobuf:"bytes,3,opt,name=uid,proto3" json:"uid,omitempty"`
 	MetaVersion uint64 `protobuf:"varint,4,opt,name=meta_version,json=metaVersion,proto3" json:"meta_version,omitempty"`
-	// Open and seal: the segment as recorded.
+	// For open and seal: the resulting segment.
 	Segment *SegmentRecord `protobuf:"bytes,5,opt,name=segment,proto3" json:"segment,omitempty"`
-	// Seal with a next segment: that one as recorded.
+	// For a seal with a successor: the new segment.
 	Next *SegmentRecord `protobuf:"bytes,6,opt,name=next,proto3" json:"next,omitempty"`
-	// For people: which check refused.
+	// Human-readable reason for a refusal.
 	Detail      string `protobuf:"bytes,7,opt,name=detail,proto3" json:"detail,omitempty"`
 	RingVersion uint64 `protobuf:"varint,8,opt,name=ring_version,json=ringVersion,proto3" json:"ring_version,omitempty"`
 	// ChangeGroups: one for each change.
@@ -3666,7 +3673,7 @@ type SegmentRecord struct {
 	ReplicationFactor uint32                 `protobuf:"varint,6,opt,name=replication_factor,json=replicationFactor,proto3" json:"replication_factor,omitempty"`
 	PrimaryBoot       uint64                 `protobuf:"varint,7,opt,name=primary_boot,json=primaryBoot,proto3" json:"primary_boot,omitempty"`
 	OpenNonce         []byte                 `protobuf:"bytes,8,opt,name=open_nonce,json=openNonce,proto3" json:"open_nonce,omitempty"`
-	// While the segment is open.
+	// Set only while the segment is open.
 	Header              []byte     `protobuf:"bytes,9,opt,name=header,proto3" json:"header,omitempty"`
 	CreateTime          int64      `protobuf:"fixed64,10,opt,name=create_time,json=createTime,proto3" json:"create_time,omitempty"`
 	End                 uint64     `protobuf:"varint,11,opt,name=end,proto3" json:"end,omitempty"`
@@ -3677,21 +3684,21 @@ type SegmentRecord struct {
 	ProducerTableDigest uint64     `protobuf:"fixed64,16,opt,name=producer_table_digest,json=producerTableDigest,proto3" json:"producer_table_digest,omitempty"`
 	ProducerTableBytes  uint32     `protobuf:"varint,17,opt,name=producer_table_bytes,json=producerTableBytes,proto3" json:"producer_table_bytes,omitempty"`
 	SealNonce           []byte     `protobuf:"bytes,18,opt,name=seal_nonce,json=sealNonce,proto3" json:"seal_nonce,omitempty"`
-	// Brokers that are to get a copy.
+	// Brokers that are receiving a replica.
 	Incoming []uint64 `protobuf:"fixed64,19,rep,packed,name=incoming,proto3" json:"incoming,omitempty"`
-	// Rises with every change of replicas and incoming after the seal.
+	// Increases with every change of replicas or incoming after the seal.
 	ReplicaVersion uint64      `protobuf:"varint,20,opt,name=replica_version,json=replicaVersion,proto3" json:"replica_version,omitempty"`
 	Loss           *LossRecord `protobuf:"bytes,21,opt,name=loss,proto3" json:"loss,omitempty"`
-	// Number of the newest name that an upload of it was given; 0: none.
+	// Latest upload attempt; 0 if none.
 	Attempt uint32        `protobuf:"varint,22,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	Object  *ObjectRecord `protobuf:"bytes,23,opt,name=object,proto3" json:"object,omitempty"`
-	// Most local copies that are wanted, where an eviction has lowered it; one more than the number.
+	// One more than the target number of local copies after an eviction; 0 if not evicted.
 	LocalWantedPlusOne uint32 `protobuf:"varint,24,opt,name=local_wanted_plus_one,json=localWantedPlusOne,proto3" json:"local_wanted_plus_one,omitempty"`
-	// When the start of the range went beyond it; 0: it did not.
+	// When retention expired the segment; 0 if it has not.
 	DeleteTime int64 `protobuf:"fixed64,25,opt,name=delete_time,json=deleteTime,proto3" json:"delete_time,omitempty"`
-	// The newest attempt may still be marked.
+	// The latest attempt can still be recorded by MarkTiered.
 	Uploading bool `protobuf:"varint,26,opt,name=uploading,proto3" json:"uploading,omitempty"`
-	// Fewer copies than the quorum held all of it when it was sealed.
+	// Fewer replicas than the quorum were complete when the segment was sealed.
 	Thin          bool `protobuf:"varint,27,opt,name=thin,proto3" json:"thin,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3923,7 +3930,7 @@ type ObjectRecord struct {
 	Bytes   uint64                 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	Bucket  string                 `protobuf:"bytes,3,opt,name=bucket,proto3" json:"bucket,omitempty"`
 	Time    int64                  `protobuf:"fixed64,4,opt,name=time,proto3" json:"time,omitempty"`
-	// Under whose names it lies, where that is another cluster or topic: of what was restored and not copied yet.
+	// The cluster and topic in the object's key, if it was restored and not yet adopted.
 	OriginCluster []byte `protobuf:"bytes,5,opt,name=origin_cluster,json=originCluster,proto3" json:"origin_cluster,omitempty"`
 	OriginTopic   []byte `protobuf:"bytes,6,opt,name=origin_topic,json=originTopic,proto3" json:"origin_topic,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -4002,7 +4009,7 @@ func (x *ObjectRecord) GetOriginTopic() []byte {
 	return nil
 }
 
-// What an operator has given up of a segment.
+// The part of a segment that an operator declared lost.
 type LossRecord struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	LostFrom  uint64                 `protobuf:"varint,1,opt,name=lost_from,json=lostFrom,proto3" json:"lost_from,omitempty"`
@@ -4011,7 +4018,7 @@ type LossRecord struct {
 	Time      int64                  `protobuf:"fixed64,4,opt,name=time,proto3" json:"time,omitempty"`
 	Nonce     []byte                 `protobuf:"bytes,5,opt,name=nonce,proto3" json:"nonce,omitempty"`
 	Places    []*LostPlace           `protobuf:"bytes,6,rep,name=places,proto3" json:"places,omitempty"`
-	// What the object holds that was there then, if that is not what the seal recorded: the segment had lost something before.
+	// Content of the object at that time, if an earlier loss made it differ from the seal.
 	ObjectEnd       uint64 `protobuf:"varint,7,opt,name=object_end,json=objectEnd,proto3" json:"object_end,omitempty"`
 	ObjectDataBytes uint64 `protobuf:"varint,8,opt,name=object_data_bytes,json=objectDataBytes,proto3" json:"object_data_bytes,omitempty"`
 	ObjectDigest    uint64 `protobuf:"fixed64,9,opt,name=object_digest,json=objectDigest,proto3" json:"object_digest,omitempty"`
@@ -4112,10 +4119,11 @@ func (x *LossRecord) GetObjectDigest() uint64 {
 	return 0
 }
 
-// Batches of a segment that are lost: a batch of kind "lost" with these values stands in their place, of the same length.
+// A span of lost batches. A placeholder batch of kind "lost", with these values and the same
+// length, replaces it.
 type LostPlace struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// In the segment's file.
+	// Byte position in the segment file.
 	Position      uint64 `protobuf:"varint,1,opt,name=position,proto3" json:"position,omitempty"`
 	Bytes         uint32 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	Base          uint64 `protobuf:"varint,3,opt,name=base,proto3" json:"base,omitempty"`
@@ -4268,10 +4276,10 @@ type RangeRecord struct {
 	Parents     []*RangeParent         `protobuf:"bytes,6,rep,name=parents,proto3" json:"parents,omitempty"`
 	NextSegment uint32                 `protobuf:"varint,7,opt,name=next_segment,json=nextSegment,proto3" json:"next_segment,omitempty"`
 	Start       uint64                 `protobuf:"varint,8,opt,name=start,proto3" json:"start,omitempty"`
-	// End of the closed segments.
+	// End of the sealed segments.
 	SealedEnd uint64 `protobuf:"varint,9,opt,name=sealed_end,json=sealedEnd,proto3" json:"sealed_end,omitempty"`
 	Segments  uint32 `protobuf:"varint,10,opt,name=segments,proto3" json:"segments,omitempty"`
-	// Ended by a restore: what lay beyond its end is lost.
+	// A restore sealed the range. Any records past its end are lost.
 	Restored bool `protobuf:"varint,11,opt,name=restored,proto3" json:"restored,omitempty"`
 	// The timeline in which a sealing range continues; from level 4.
 	NextTimeline  uint64 `protobuf:"fixed64,12,opt,name=next_timeline,json=nextTimeline,proto3" json:"next_timeline,omitempty"`
@@ -4393,7 +4401,8 @@ func (x *RangeRecord) GetNextTimeline() uint64 {
 	return 0
 }
 
-// Some segments of the range before it in a snapshot: by seq; at most the last one is open.
+// A chunk of the preceding range's segments in a snapshot, sorted by seq. Only the last can be
+// open.
 type SegmentRecords struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Segments      []*SegmentRecord       `protobuf:"bytes,1,rep,name=segments,proto3" json:"segments,omitempty"`
@@ -4490,7 +4499,8 @@ func (x *AppliedUpdate) GetMetaVersion() uint64 {
 	return 0
 }
 
-// One topic of a snapshot. Its ranges follow, and after each range its segments, so that no single message grows with the topic.
+// One topic of a snapshot. Its ranges follow, and after each range its segments, so that no single
+// message grows with the topic.
 type TopicRecord struct {
 	state              protoimpl.MessageState `protogen:"open.v1"`
 	Uid                []byte                 `protobuf:"bytes,1,opt,name=uid,proto3" json:"uid,omitempty"`
@@ -4507,13 +4517,13 @@ type TopicRecord struct {
 	// Oldest first.
 	Updates []*AppliedUpdate `protobuf:"bytes,12,rep,name=updates,proto3" json:"updates,omitempty"`
 	Ranges  uint32           `protobuf:"varint,13,opt,name=ranges,proto3" json:"ranges,omitempty"`
-	// Hash of the settings that it was created with: a retry of the creation must bring the same.
+	// Hash of the creation settings, which a retried CreateTopic must match.
 	CreatedWith uint64 `protobuf:"fixed64,14,opt,name=created_with,json=createdWith,proto3" json:"created_with,omitempty"`
 	// Empty: "default".
 	Policy string `protobuf:"bytes,15,opt,name=policy,proto3" json:"policy,omitempty"`
-	// When a restore brought it back; 0: it was created here.
+	// When the topic was restored; 0 if it was created in this cluster.
 	RestoreTime int64 `protobuf:"fixed64,16,opt,name=restore_time,json=restoreTime,proto3" json:"restore_time,omitempty"`
-	// Until when times were corrected for a clock that was set ahead.
+	// The latest CorrectTimes.until that was applied.
 	CorrectedUntil int64 `protobuf:"fixed64,17,opt,name=corrected_until,json=correctedUntil,proto3" json:"corrected_until,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -4755,7 +4765,7 @@ func (x *TombstoneRecord) GetMetaVersion() uint64 {
 // Begins a snapshot.
 type MetadataSnapshotHeader struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The highest level that introduced anything in it.
+	// The highest feature level that the snapshot needs.
 	Level       uint32     `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
 	Vnode       uint32     `protobuf:"varint,2,opt,name=vnode,proto3" json:"vnode,omitempty"`
 	RingVersion uint64     `protobuf:"varint,3,opt,name=ring_version,json=ringVersion,proto3" json:"ring_version,omitempty"`
@@ -4763,9 +4773,9 @@ type MetadataSnapshotHeader struct {
 	ClusterId   []byte     `protobuf:"bytes,5,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	Topics      uint64     `protobuf:"varint,6,opt,name=topics,proto3" json:"topics,omitempty"`
 	Tombstones  uint64     `protobuf:"varint,7,opt,name=tombstones,proto3" json:"tombstones,omitempty"`
-	// Uids in the frames behind the tombstones; from level 2.
+	// Number of UIDs in the frames after the tombstones; from level 2.
 	Buried uint64 `protobuf:"varint,8,opt,name=buried,proto3" json:"buried,omitempty"`
-	// Consumer groups in the frames behind them; from level 3.
+	// Number of consumer groups in the frames after those; from level 3.
 	Groups        uint64 `protobuf:"varint,9,opt,name=groups,proto3" json:"groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4864,7 +4874,7 @@ func (x *MetadataSnapshotHeader) GetGroups() uint64 {
 	return 0
 }
 
-// Topics that were forgotten so long ago that only their uids are kept, in order.
+// Compact tombstones: the sorted UIDs of topics that were deleted long ago.
 type BuriedTopics struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 16 bytes each.

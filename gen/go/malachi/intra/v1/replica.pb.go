@@ -139,12 +139,12 @@ func (Refusal) EnumDescriptor() ([]byte, []int) {
 	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{0}
 }
 
-// Why something was refused. The detail of every error between brokers.
+// The detail of every error between brokers.
 type PeerError struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Refusal Refusal                `protobuf:"varint,1,opt,name=refusal,proto3,enum=malachi.internal.v1.Refusal" json:"refusal,omitempty"`
 	Text    string                 `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`
-	// It may have been done all the same.
+	// The call may have taken effect despite the error.
 	OutcomeUnknown bool `protobuf:"varint,3,opt,name=outcome_unknown,json=outcomeUnknown,proto3" json:"outcome_unknown,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -205,7 +205,7 @@ type ShipRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	From  uint64                 `protobuf:"fixed64,1,opt,name=from,proto3" json:"from,omitempty"`
 	Boot  uint64                 `protobuf:"varint,2,opt,name=boot,proto3" json:"boot,omitempty"`
-	// Rises by one per request of this boot to this follower. 0: in no order, as a catch-up.
+	// Sequence number per boot and follower. 0 means unordered, as for catch-up.
 	Number        uint64           `protobuf:"varint,3,opt,name=number,proto3" json:"number,omitempty"`
 	Appends       []*SegmentAppend `protobuf:"bytes,4,rep,name=appends,proto3" json:"appends,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -273,7 +273,8 @@ func (x *ShipRequest) GetAppends() []*SegmentAppend {
 type SegmentAppend struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Segment *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
-	// Offset of the first batch. Without batches: a question whether the replica still follows.
+	// Offset of the first batch. An append without batches checks that the replica is still
+	// following.
 	First         uint64   `protobuf:"varint,2,opt,name=first,proto3" json:"first,omitempty"`
 	Batches       [][]byte `protobuf:"bytes,3,rep,name=batches,proto3" json:"batches,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -380,7 +381,7 @@ type SegmentAnswer struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Unset: OK, everything below end is durable.
 	Refusal Refusal `protobuf:"varint,1,opt,name=refusal,proto3,enum=malachi.internal.v1.Refusal" json:"refusal,omitempty"`
-	// With OK, GAP and BUSY only: a fenced or sealed replica tells no primary its end.
+	// Set only with OK, GAP and BUSY. A fenced or sealed replica never reports its end to a primary.
 	End           uint64 `protobuf:"varint,2,opt,name=end,proto3" json:"end,omitempty"`
 	Text          string `protobuf:"bytes,3,opt,name=text,proto3" json:"text,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -608,7 +609,7 @@ type ForwardAnswer struct {
 	Base       uint64                 `protobuf:"varint,2,opt,name=base,proto3" json:"base,omitempty"`
 	End        uint64                 `protobuf:"varint,3,opt,name=end,proto3" json:"end,omitempty"`
 	AppendTime int64                  `protobuf:"fixed64,4,opt,name=append_time,json=appendTime,proto3" json:"append_time,omitempty"`
-	// It was in the log before.
+	// The batch was already stored.
 	Duplicate     bool `protobuf:"varint,5,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -684,7 +685,7 @@ type OpenReplicaRequest struct {
 	Header []byte                 `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
 	Set    []uint64               `protobuf:"fixed64,2,rep,packed,name=set,proto3" json:"set,omitempty"`
 	Quorum uint32                 `protobuf:"varint,3,opt,name=quorum,proto3" json:"quorum,omitempty"`
-	// Of the primary, as recorded.
+	// The primary's boot number in the metadata.
 	Boot          uint64 `protobuf:"varint,4,opt,name=boot,proto3" json:"boot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -830,7 +831,7 @@ func (x *AskRequest) GetSegment() *SegmentKey {
 
 type AskResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// This broker is the segment's primary under its recorded boot, and its quorum answers.
+	// The broker is the segment's primary in the recorded boot, and can reach a quorum.
 	Serving       bool   `protobuf:"varint,1,opt,name=serving,proto3" json:"serving,omitempty"`
 	Boot          uint64 `protobuf:"varint,2,opt,name=boot,proto3" json:"boot,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -964,7 +965,7 @@ func (*DrainResponse) Descriptor() ([]byte, []int) {
 type FenceRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Segment *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
-	// For a replica that was never opened here: it is fenced as a stub.
+	// Used to create an empty, fenced replica if the segment was never opened on this broker.
 	Header        []byte `protobuf:"bytes,2,opt,name=header,proto3" json:"header,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1373,12 +1374,12 @@ func (*DropResponse) Descriptor() ([]byte, []int) {
 type ReadRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Segment *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
-	// Only what is committed, and only from the primary.
+	// Read committed records from the primary.
 	Open     bool   `protobuf:"varint,2,opt,name=open,proto3" json:"open,omitempty"`
 	From     uint64 `protobuf:"varint,3,opt,name=from,proto3" json:"from,omitempty"`
 	Limit    uint64 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	MaxBytes uint32 `protobuf:"varint,5,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
-	// What a pass reads from a fenced copy, beyond any commit.
+	// Read a fenced replica, including uncommitted records, for the seal protocol.
 	Fenced        bool `protobuf:"varint,6,opt,name=fenced,proto3" json:"fenced,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1459,7 +1460,7 @@ func (x *ReadRequest) GetFenced() bool {
 type ReadResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Batches [][]byte               `protobuf:"bytes,1,rep,name=batches,proto3" json:"batches,omitempty"`
-	// open: what is committed.
+	// The committed end, if open was set.
 	End           uint64 `protobuf:"varint,2,opt,name=end,proto3" json:"end,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1514,7 +1515,7 @@ type TailRequest struct {
 	Segment *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
 	Beyond  uint64                 `protobuf:"varint,2,opt,name=beyond,proto3" json:"beyond,omitempty"`
 	WaitMs  uint32                 `protobuf:"varint,3,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
-	// Answer only after a quorum of the set has answered a question that began after this one.
+	// Respond only after contacting a quorum, in a round that started after this request.
 	Contact       bool `protobuf:"varint,4,opt,name=contact,proto3" json:"contact,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1902,7 +1903,7 @@ func (x *ReadRawRequest) GetMaxBytes() uint32 {
 type ReadRawResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Data  []byte                 `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
-	// Of the header and all batches.
+	// Size of the header and all batches.
 	Total         int64 `protobuf:"varint,2,opt,name=total,proto3" json:"total,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1955,7 +1956,7 @@ func (x *ReadRawResponse) GetTotal() int64 {
 type PrefixRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Segment *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
-	// Batches that go beyond it are not counted.
+	// Batches that end past this offset are ignored.
 	Limit         uint64 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2007,12 +2008,12 @@ func (x *PrefixRequest) GetLimit() uint64 {
 
 type PrefixResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// There is a copy whose header verifies. What follows is of its batches up to end.
+	// A replica with an intact header exists. The other fields describe its batches up to end.
 	Found  bool   `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
 	End    uint64 `protobuf:"varint,2,opt,name=end,proto3" json:"end,omitempty"`
 	Bytes  uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	Digest uint64 `protobuf:"fixed64,4,opt,name=digest,proto3" json:"digest,omitempty"`
-	// Why it ends there, if not at the limit.
+	// Why the prefix ends before the limit.
 	Fault         string `protobuf:"bytes,5,opt,name=fault,proto3" json:"fault,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2086,9 +2087,9 @@ func (x *PrefixResponse) GetFault() string {
 type SeeObjectRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Segment *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
-	// Of the object that is asked for.
+	// The upload attempt of the object.
 	Attempt uint32 `protobuf:"varint,2,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// If it is missing here, too, the broker is to have it uploaded anew from its copy.
+	// If this broker cannot find the object either, upload it again from the local copy.
 	Replace       bool `protobuf:"varint,3,opt,name=replace,proto3" json:"replace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -247,7 +247,7 @@ func (RootOutcome) EnumDescriptor() ([]byte, []int) {
 
 type RootCommand struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The level that introduced this command. A replica of a lower level stops without applying it.
+	// The feature level that introduced this command. A replica that does not support it stops.
 	Level uint32 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
 	// Types that are valid to be assigned to Body:
 	//
@@ -560,7 +560,7 @@ func (*RootCommand_MoveBucket) isRootCommand_Body() {}
 
 func (*RootCommand_GiveUpBrokers) isRootCommand_Body() {}
 
-// The founding of the cluster: once, for ever.
+// Bootstraps the cluster. It applies only once.
 type Found struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId    []byte                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -568,7 +568,7 @@ type Found struct {
 	Broker       uint64                 `protobuf:"fixed64,3,opt,name=broker,proto3" json:"broker,omitempty"`
 	ClusterLevel uint32                 `protobuf:"varint,4,opt,name=cluster_level,json=clusterLevel,proto3" json:"cluster_level,omitempty"`
 	Nonce        []byte                 `protobuf:"bytes,5,opt,name=nonce,proto3" json:"nonce,omitempty"`
-	// How many brokers the founding list names: what the first replication factor is derived from. 0 means 1.
+	// Number of founders, which determines the initial replication factor. 0 means 1.
 	Brokers       uint32 `protobuf:"varint,6,opt,name=brokers,proto3" json:"brokers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -649,7 +649,7 @@ func (x *Found) GetBrokers() uint32 {
 // Stops or resumes uploads, evictions and retention.
 type PauseTiering struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of changes that the caller saw: a compare-and-set.
+	// Expected tiering version, for compare-and-set.
 	ExpectVersion uint64 `protobuf:"varint,1,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
 	Paused        bool   `protobuf:"varint,2,opt,name=paused,proto3" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -700,15 +700,15 @@ func (x *PauseTiering) GetPaused() bool {
 	return false
 }
 
-// A claim of this cluster on its names in a bucket, recorded before it is written there.
+// Records the cluster's claim on its prefix in a bucket, before the claim is written there.
 type ClaimBucket struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Url   string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
-	// The claim on record that the caller saw: a compare-and-set. Missing: none.
+	// Expected claim, for compare-and-set; unset if there is none.
 	Last *BucketClaim `protobuf:"bytes,2,opt,name=last,proto3" json:"last,omitempty"`
-	// Missing with same_as.
+	// The new claim; unset with same_as.
 	Next *BucketClaim `protobuf:"bytes,3,opt,name=next,proto3" json:"next,omitempty"`
-	// The URL of the same bucket in other words: its claims are those of this one.
+	// Another URL of the same bucket, whose claims apply to this one.
 	SameAs        string `protobuf:"bytes,4,opt,name=same_as,json=sameAs,proto3" json:"same_as,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -776,7 +776,7 @@ type BucketClaim struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Epoch uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	Token []byte                 `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
-	// Made against another copy's claim, and not known yet to have been written in time.
+	// The claim contests a clone's claim, and is not yet known to have been written in time.
 	Objection     bool `protobuf:"varint,3,opt,name=objection,proto3" json:"objection,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -833,14 +833,14 @@ func (x *BucketClaim) GetObjection() bool {
 	return false
 }
 
-// The URL of a bucket means another place from here on. Only while tiering is paused.
+// Redirects a bucket URL to a new location. Tiering must be paused.
 type MoveBucket struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	From  string                 `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
 	To    string                 `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"`
-	// The number of changes of the pause and of places that the caller saw: a compare-and-set.
+	// Expected tiering version, for compare-and-set.
 	ExpectVersion uint64 `protobuf:"varint,3,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
-	// The claim on record for the new place stands, not that of the old one.
+	// Keep the new location's claim instead of carrying over the old one.
 	KeepClaim     bool `protobuf:"varint,4,opt,name=keep_claim,json=keepClaim,proto3" json:"keep_claim,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -907,13 +907,13 @@ func (x *MoveBucket) GetKeepClaim() bool {
 type BucketRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Url   string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
-	// Missing: there is none.
+	// Unset if the bucket is unclaimed.
 	Claim *BucketClaim `protobuf:"bytes,2,opt,name=claim,proto3" json:"claim,omitempty"`
-	// Where it lies now; empty: where the URL says.
+	// The new URL, if the bucket has moved.
 	MovedTo string `protobuf:"bytes,3,opt,name=moved_to,json=movedTo,proto3" json:"moved_to,omitempty"`
-	// How often another one was moved here.
+	// Number of moves to this URL.
 	Moves uint32 `protobuf:"varint,4,opt,name=moves,proto3" json:"moves,omitempty"`
-	// The URL of the same bucket in other words, which has the claim.
+	// Another URL of the same bucket, which holds the claim.
 	SameAs        string `protobuf:"bytes,5,opt,name=same_as,json=sameAs,proto3" json:"same_as,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -984,7 +984,7 @@ func (x *BucketRecord) GetSameAs() string {
 	return ""
 }
 
-// A vnode's group has taken its first command: from here on its replicas are never made anew from nothing.
+// Records that a shard has applied its first command, so that it is never bootstrapped again.
 type ConfirmVnode struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Vnode         uint32                 `protobuf:"varint,1,opt,name=vnode,proto3" json:"vnode,omitempty"`
@@ -1296,7 +1296,7 @@ func (x *SetLevel) GetTo() uint32 {
 	return 0
 }
 
-// Lets a broker into the cluster, before it has registered. One that is known already changes nothing.
+// Admits a broker before it registers. It has no effect for a known broker.
 type AdmitBroker struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1386,7 +1386,7 @@ func (x *AdmitBroker) GetTime() int64 {
 type SetBrokerState struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The state version that the caller saw: a compare-and-set.
+	// Expected state version, for compare-and-set.
 	ExpectVersion uint64      `protobuf:"varint,2,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
 	To            BrokerState `protobuf:"varint,3,opt,name=to,proto3,enum=malachi.internal.v1.BrokerState" json:"to,omitempty"`
 	Nonce         []byte      `protobuf:"bytes,4,opt,name=nonce,proto3" json:"nonce,omitempty"`
@@ -1452,7 +1452,7 @@ func (x *SetBrokerState) GetNonce() []byte {
 	return nil
 }
 
-// A decommissioning broker leaves for good: its id is never taken again.
+// Permanently removes a decommissioning broker. Its ID is never reused.
 type RemoveBroker struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1497,7 +1497,7 @@ func (x *RemoveBroker) GetId() uint64 {
 	return 0
 }
 
-// Brokers whose disks are lost for good, as an operator has said, leave at once, with whatever only they held.
+// Immediately removes brokers that an operator declared lost, with any data that only they held.
 type GiveUpBrokers struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Sorted.
@@ -1543,7 +1543,8 @@ func (x *GiveUpBrokers) GetIds() []uint64 {
 	return nil
 }
 
-// Every replica of the broker, of this generation, has answered a linearizable read under this boot: it has caught up and may vote.
+// Records that all of the broker's Raft replicas of this generation have served a linearizable read
+// in this boot, so it can become a voter.
 type BrokerReady struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1604,11 +1605,11 @@ func (x *BrokerReady) GetGeneration() uint32 {
 	return 0
 }
 
-// The broker was away for too long: its Raft replicas give way to others, and when it comes back it joins with new ones.
+// Retires the Raft replicas of a broker that was offline too long. It rejoins with new ones.
 type RetireReplicas struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The generation of its replicas that the caller saw: a compare-and-set.
+	// Expected replica generation, for compare-and-set.
 	ExpectGeneration uint32 `protobuf:"varint,2,opt,name=expect_generation,json=expectGeneration,proto3" json:"expect_generation,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
@@ -1658,12 +1659,11 @@ func (x *RetireReplicas) GetExpectGeneration() uint32 {
 	return 0
 }
 
-// Changes what is set of a policy, if the policies are at the expected version. Also how a snapshot writes a policy: as the change that makes it
-// from nothing.
+// Creates or changes a policy. Snapshots also store each policy as the update that creates it.
 type UpdatePolicy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Nonce []byte                 `protobuf:"bytes,1,opt,name=nonce,proto3" json:"nonce,omitempty"`
-	// That of all policies together: it rises with every change of any.
+	// Expected version of the whole policy set, which increases with every change to any policy.
 	ExpectVersion     uint64          `protobuf:"varint,2,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
 	ReplicationFactor *uint32         `protobuf:"varint,3,opt,name=replication_factor,json=replicationFactor,proto3,oneof" json:"replication_factor,omitempty"`
 	MinReplicas       *uint32         `protobuf:"varint,4,opt,name=min_replicas,json=minReplicas,proto3,oneof" json:"min_replicas,omitempty"`
@@ -1676,9 +1676,9 @@ type UpdatePolicy struct {
 	SegmentMaxAge *int64 `protobuf:"varint,10,opt,name=segment_max_age,json=segmentMaxAge,proto3,oneof" json:"segment_max_age,omitempty"`
 	// Empty: "default".
 	Name string `protobuf:"bytes,11,opt,name=name,proto3" json:"name,omitempty"`
-	// There must be none of this name; else there must be one.
+	// If true, the policy must not exist. Otherwise it must exist.
 	Create bool `protobuf:"varint,12,opt,name=create,proto3" json:"create,omitempty"`
-	// Names of settings that are inherited from here on.
+	// Names of settings to reset to their inherited values.
 	Unset               []string     `protobuf:"bytes,13,rep,name=unset,proto3" json:"unset,omitempty"`
 	RetentionMaxAge     *PolicyBound `protobuf:"bytes,14,opt,name=retention_max_age,json=retentionMaxAge,proto3" json:"retention_max_age,omitempty"`
 	RetentionMaxBytes   *PolicyBound `protobuf:"bytes,15,opt,name=retention_max_bytes,json=retentionMaxBytes,proto3" json:"retention_max_bytes,omitempty"`
@@ -1904,7 +1904,7 @@ func (x *UpdatePolicy) GetGroupMaxIdle() *PolicyBound {
 	return nil
 }
 
-// A bound that is set: off, or at a value, which may be 0. Bytes, nanoseconds or records.
+// A limit: off, or a value in bytes, nanoseconds or records, which may be 0.
 type PolicyBound struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Off           bool                   `protobuf:"varint,1,opt,name=off,proto3" json:"off,omitempty"`
@@ -2021,7 +2021,7 @@ func (x *DeletePolicy) GetExpectVersion() uint64 {
 type PolicyRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Of all policies together, when this one was last changed.
+	// Version of the policy set when this policy last changed.
 	Version       uint64        `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
 	Settings      *UpdatePolicy `protobuf:"bytes,3,opt,name=settings,proto3" json:"settings,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2143,7 +2143,7 @@ type VnodeRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	Arcs  []*HashArc             `protobuf:"bytes,2,rep,name=arcs,proto3" json:"arcs,omitempty"`
-	// The broker that the group was started on. Who is a member now, the group itself knows.
+	// The broker that bootstrapped the shard. The Raft group itself tracks its current members.
 	Members       []uint64 `protobuf:"fixed64,3,rep,packed,name=members,proto3" json:"members,omitempty"`
 	Confirmed     bool     `protobuf:"varint,4,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2217,7 +2217,7 @@ type BrokerRecord struct {
 	Addresses       []*Address             `protobuf:"bytes,5,rep,name=addresses,proto3" json:"addresses,omitempty"`
 	AdvertisedLevel uint32                 `protobuf:"varint,6,opt,name=advertised_level,json=advertisedLevel,proto3" json:"advertised_level,omitempty"`
 	State           BrokerState            `protobuf:"varint,7,opt,name=state,proto3,enum=malachi.internal.v1.BrokerState" json:"state,omitempty"`
-	// Rises with every change of the state.
+	// Increases with every change of state.
 	StateVersion  uint64   `protobuf:"varint,8,opt,name=state_version,json=stateVersion,proto3" json:"state_version,omitempty"`
 	StateNonce    []byte   `protobuf:"bytes,9,opt,name=state_nonce,json=stateNonce,proto3" json:"state_nonce,omitempty"`
 	Attributes    []*Label `protobuf:"bytes,10,rep,name=attributes,proto3" json:"attributes,omitempty"`
@@ -2367,30 +2367,30 @@ func (x *BrokerRecord) GetReadyBoot() uint64 {
 
 type RootSnapshot struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The level that introduced the newest thing in here.
+	// The highest feature level that the snapshot needs.
 	Level        uint32 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
 	ClusterId    []byte `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	FoundNonce   []byte `protobuf:"bytes,3,opt,name=found_nonce,json=foundNonce,proto3" json:"found_nonce,omitempty"`
 	ClusterLevel uint32 `protobuf:"varint,4,opt,name=cluster_level,json=clusterLevel,proto3" json:"cluster_level,omitempty"`
 	RingVersion  uint64 `protobuf:"varint,5,opt,name=ring_version,json=ringVersion,proto3" json:"ring_version,omitempty"`
-	// By id.
+	// Sorted by ID.
 	Vnodes []*VnodeRecord `protobuf:"bytes,6,rep,name=vnodes,proto3" json:"vnodes,omitempty"`
-	// By id.
+	// Sorted by ID.
 	Brokers []*BrokerRecord `protobuf:"bytes,7,rep,name=brokers,proto3" json:"brokers,omitempty"`
-	// Sorted: ids that are never taken again.
+	// Sorted IDs of removed brokers, which are never reused.
 	Removed []uint64 `protobuf:"fixed64,8,rep,packed,name=removed,proto3" json:"removed,omitempty"`
-	// By name. Missing while they are what a founding by one broker makes.
+	// Sorted by name. Omitted while the policies equal those of a single-broker bootstrap.
 	Policies []*PolicyRecord `protobuf:"bytes,10,rep,name=policies,proto3" json:"policies,omitempty"`
-	// Rises with every change of any policy.
+	// Increases with every change to any policy.
 	PolicyVersion uint64 `protobuf:"varint,11,opt,name=policy_version,json=policyVersion,proto3" json:"policy_version,omitempty"`
-	// Of the newest changes of policies, oldest first.
+	// Nonces of recent policy changes, oldest first.
 	PolicyNonces  [][]byte `protobuf:"bytes,12,rep,name=policy_nonces,json=policyNonces,proto3" json:"policy_nonces,omitempty"`
 	TieringPaused bool     `protobuf:"varint,13,opt,name=tiering_paused,json=tieringPaused,proto3" json:"tiering_paused,omitempty"`
-	// How often that, or where a bucket lies, was changed.
+	// Increases with every pause, resume and bucket move.
 	TieringVersion uint64 `protobuf:"varint,14,opt,name=tiering_version,json=tieringVersion,proto3" json:"tiering_version,omitempty"`
-	// By URL.
+	// Sorted by URL.
 	Buckets []*BucketRecord `protobuf:"bytes,15,rep,name=buckets,proto3" json:"buckets,omitempty"`
-	// Sorted: those of removed whose disks were given up.
+	// Sorted IDs of the removed brokers that were declared lost.
 	GivenUp       []uint64 `protobuf:"fixed64,16,rep,packed,name=given_up,json=givenUp,proto3" json:"given_up,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

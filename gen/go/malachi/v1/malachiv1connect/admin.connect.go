@@ -318,58 +318,81 @@ var (
 
 // AdminServiceClient is a client for the malachi.v1.AdminService service.
 type AdminServiceClient interface {
+	// CreateTopic creates a topic. It fails with TOPIC_EXISTS if the name is taken.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)
+	// ListTopics lists topics in name order.
 	ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopicsResponse, error)
+	// DescribeTopic returns a topic and its ranges.
 	DescribeTopic(context.Context, *v1.DescribeTopicRequest) (*v1.DescribeTopicResponse, error)
+	// UpdateTopic changes a topic's labels, deletion protection, policy or number of ranges.
 	UpdateTopic(context.Context, *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error)
-	// DeleteTopic frees the name at once and removes the data soon after. There is no way back.
+	// DeleteTopic frees the name immediately and deletes the data in the background. It cannot be
+	// undone.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
+	// ListSegments lists a topic's segments with their replicas and objects.
 	ListSegments(context.Context, *v1.ListSegmentsRequest) (*v1.ListSegmentsResponse, error)
-	// ListBlockedRanges lists the ranges that cannot be written now, and what each waits for.
+	// ListBlockedRanges lists the ranges that are not accepting writes, with the cause.
 	ListBlockedRanges(context.Context, *v1.ListBlockedRangesRequest) (*v1.ListBlockedRangesResponse, error)
+	// GetClusterStatus returns the state of the brokers, the Raft groups and replication.
 	GetClusterStatus(context.Context, *v1.GetClusterStatusRequest) (*v1.GetClusterStatusResponse, error)
+	// ListPolicies lists policies in name order.
 	ListPolicies(context.Context, *v1.ListPoliciesRequest) (*v1.ListPoliciesResponse, error)
+	// CreatePolicy creates a policy. Unset settings are inherited.
 	CreatePolicy(context.Context, *v1.CreatePolicyRequest) (*v1.CreatePolicyResponse, error)
+	// DescribePolicy returns a policy with its effective settings.
 	DescribePolicy(context.Context, *v1.DescribePolicyRequest) (*v1.DescribePolicyResponse, error)
-	// UpdatePolicy changes what is set and leaves the rest. Segments that are open keep the replicas and quorum they were opened with; their
-	// ranges are rolled where the change asks for other ones.
+	// UpdatePolicy changes the given settings, for existing segments too. Open segments are sealed
+	// and replaced if their replica set or quorum no longer matches.
 	UpdatePolicy(context.Context, *v1.UpdatePolicyRequest) (*v1.UpdatePolicyResponse, error)
-	// DeletePolicy refuses while a topic is bound to it. By force it does not: then nothing of those topics expires, is uploaded or evicted any more,
-	// their ranges go on as they are, and ranges that were never written cannot be.
+	// DeletePolicy deletes a policy that no topic uses. If `force` deletes one that is in use,
+	// retention, uploads and eviction stop for its topics, and ranges that were never written refuse
+	// writes.
 	DeletePolicy(context.Context, *v1.DeletePolicyRequest) (*v1.DeletePolicyResponse, error)
-	// PreviewPolicy tells what a change would delete, upload and evict at once, and changes nothing.
+	// PreviewPolicy reports what a change would immediately delete, upload and evict, without
+	// applying it.
 	PreviewPolicy(context.Context, *v1.PreviewPolicyRequest) (*v1.PreviewPolicyResponse, error)
-	// SetBrokerState drains a broker (open segments go elsewhere), decommissions it (its copies too, and then it leaves), or takes that back.
+	// SetBrokerState drains, decommissions or reactivates a broker. Draining moves its open segments.
+	// Decommissioning moves all its replicas and then removes it from the cluster.
 	SetBrokerState(context.Context, *v1.SetBrokerStateRequest) (*v1.SetBrokerStateResponse, error)
-	// ClearFailed has a broker whose storage has failed recover its folder, as a restart of its process would: what is on the disk is verified, written
-	// again and synced before it takes anything.
+	// ClearFailed makes a broker with failed storage run crash recovery without a restart. It
+	// verifies, rewrites and fsyncs its data before it accepts writes.
 	ClearFailed(context.Context, *v1.ClearFailedRequest) (*v1.ClearFailedResponse, error)
-	// ResolveSegment gives up what no copy of a segment holds any more. Without lost_from and give_up it changes nothing and answers what could be
-	// given up, and why not more or less. There is no way back.
+	// ResolveSegment declares the unrecoverable records of a segment lost, which cannot be undone.
+	// Without `lost_from` or `give_up`, it only reports the state of the replicas.
 	ResolveSegment(context.Context, *v1.ResolveSegmentRequest) (*v1.ResolveSegmentResponse, error)
-	// SplitRange replaces a range by its two halves while records come in. The same again answers the same.
+	// SplitRange splits a range in half, online. It is idempotent.
 	SplitRange(context.Context, *v1.SplitRangeRequest) (*v1.SplitRangeResponse, error)
-	// MergeRanges replaces the two halves of a range by one.
+	// MergeRanges merges two sibling ranges, online.
 	MergeRanges(context.Context, *v1.MergeRangesRequest) (*v1.MergeRangesResponse, error)
-	// RaiseLevel raises the level of the cluster's commands and formats, which every broker must understand. There is no way back.
+	// RaiseLevel raises the cluster's feature level, which cannot be undone. Every broker must
+	// support the new level.
 	RaiseLevel(context.Context, *v1.RaiseLevelRequest) (*v1.RaiseLevelResponse, error)
+	// GetTieringStatus returns the upload backlog and the health of the buckets.
 	GetTieringStatus(context.Context, *v1.GetTieringStatusRequest) (*v1.GetTieringStatusResponse, error)
-	// SetTieringPaused stops or resumes uploads, evictions and retention of the whole cluster. Reads from buckets go on.
+	// SetTieringPaused pauses or resumes uploads, eviction and retention in the whole cluster. Reads
+	// from buckets continue.
 	SetTieringPaused(context.Context, *v1.SetTieringPausedRequest) (*v1.SetTieringPausedResponse, error)
-	// ReclaimBucket takes a bucket back that this cluster has given up to another copy of itself, which must be gone.
+	// ReclaimBucket takes a bucket back from a clone of this cluster. Stop the clone first.
 	ReclaimBucket(context.Context, *v1.ReclaimBucketRequest) (*v1.ReclaimBucketResponse, error)
-	// MoveBucket records that a bucket lies at another URL now, once everything that is on record there was found in the new place. Tiering must be paused.
+	// MoveBucket records a bucket's new URL after checking that all its objects exist there. It
+	// copies nothing. Tiering must be paused.
 	MoveBucket(context.Context, *v1.MoveBucketRequest) (*v1.MoveBucketResponse, error)
-	// FlushTopic closes a topic's open segments and returns once everything that was acknowledged before the call is in its bucket.
+	// FlushTopic seals a topic's open segments and waits until every record acknowledged before the
+	// call is in the bucket.
 	FlushTopic(context.Context, *v1.FlushTopicRequest) (*v1.FlushTopicResponse, error)
-	// SweepBuckets looks through the cluster's buckets and deletes what recorded facts condemn. What no record speaks of is only told.
+	// SweepBuckets deletes objects that the metadata marks for deletion. Unknown objects are only
+	// reported.
 	SweepBuckets(context.Context, *v1.SweepBucketsRequest) (*v1.SweepBucketsResponse, error)
-	// PlanRestore tells what a bucket can bring back, and what not. It changes nothing, but calls whoever serves the bucket: so it has no HTTP GET.
+	// PlanRestore reports what can be restored from a bucket. It changes nothing, but is not
+	// available over HTTP GET because it contacts a URL that the caller chooses.
 	PlanRestore(context.Context, *v1.PlanRestoreRequest) (*v1.PlanRestoreResponse, error)
+	// RestorePolicies creates the policies from a bucket that do not exist in this cluster.
 	RestorePolicies(context.Context, *v1.RestorePoliciesRequest) (*v1.RestorePoliciesResponse, error)
-	// RestoreTopic brings one topic back. Its ranges end where the bucket's objects do, and go on as new ones.
+	// RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
+	// go to new ranges.
 	RestoreTopic(context.Context, *v1.RestoreTopicRequest) (*v1.RestoreTopicResponse, error)
-	// AdoptTopic copies the objects of a restored topic into this cluster's bucket, so that it needs its source no more.
+	// AdoptTopic copies a restored topic's objects into this cluster's bucket, so that the source is
+	// no longer needed.
 	AdoptTopic(context.Context, *v1.AdoptTopicRequest) (*v1.AdoptTopicResponse, error)
 }
 
@@ -381,58 +404,81 @@ func NewAdminServiceClient(client *connect.Client) AdminServiceClient {
 
 // AdminServiceHandler is an implementation of the malachi.v1.AdminService service.
 type AdminServiceHandler interface {
+	// CreateTopic creates a topic. It fails with TOPIC_EXISTS if the name is taken.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)
+	// ListTopics lists topics in name order.
 	ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopicsResponse, error)
+	// DescribeTopic returns a topic and its ranges.
 	DescribeTopic(context.Context, *v1.DescribeTopicRequest) (*v1.DescribeTopicResponse, error)
+	// UpdateTopic changes a topic's labels, deletion protection, policy or number of ranges.
 	UpdateTopic(context.Context, *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error)
-	// DeleteTopic frees the name at once and removes the data soon after. There is no way back.
+	// DeleteTopic frees the name immediately and deletes the data in the background. It cannot be
+	// undone.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
+	// ListSegments lists a topic's segments with their replicas and objects.
 	ListSegments(context.Context, *v1.ListSegmentsRequest) (*v1.ListSegmentsResponse, error)
-	// ListBlockedRanges lists the ranges that cannot be written now, and what each waits for.
+	// ListBlockedRanges lists the ranges that are not accepting writes, with the cause.
 	ListBlockedRanges(context.Context, *v1.ListBlockedRangesRequest) (*v1.ListBlockedRangesResponse, error)
+	// GetClusterStatus returns the state of the brokers, the Raft groups and replication.
 	GetClusterStatus(context.Context, *v1.GetClusterStatusRequest) (*v1.GetClusterStatusResponse, error)
+	// ListPolicies lists policies in name order.
 	ListPolicies(context.Context, *v1.ListPoliciesRequest) (*v1.ListPoliciesResponse, error)
+	// CreatePolicy creates a policy. Unset settings are inherited.
 	CreatePolicy(context.Context, *v1.CreatePolicyRequest) (*v1.CreatePolicyResponse, error)
+	// DescribePolicy returns a policy with its effective settings.
 	DescribePolicy(context.Context, *v1.DescribePolicyRequest) (*v1.DescribePolicyResponse, error)
-	// UpdatePolicy changes what is set and leaves the rest. Segments that are open keep the replicas and quorum they were opened with; their
-	// ranges are rolled where the change asks for other ones.
+	// UpdatePolicy changes the given settings, for existing segments too. Open segments are sealed
+	// and replaced if their replica set or quorum no longer matches.
 	UpdatePolicy(context.Context, *v1.UpdatePolicyRequest) (*v1.UpdatePolicyResponse, error)
-	// DeletePolicy refuses while a topic is bound to it. By force it does not: then nothing of those topics expires, is uploaded or evicted any more,
-	// their ranges go on as they are, and ranges that were never written cannot be.
+	// DeletePolicy deletes a policy that no topic uses. If `force` deletes one that is in use,
+	// retention, uploads and eviction stop for its topics, and ranges that were never written refuse
+	// writes.
 	DeletePolicy(context.Context, *v1.DeletePolicyRequest) (*v1.DeletePolicyResponse, error)
-	// PreviewPolicy tells what a change would delete, upload and evict at once, and changes nothing.
+	// PreviewPolicy reports what a change would immediately delete, upload and evict, without
+	// applying it.
 	PreviewPolicy(context.Context, *v1.PreviewPolicyRequest) (*v1.PreviewPolicyResponse, error)
-	// SetBrokerState drains a broker (open segments go elsewhere), decommissions it (its copies too, and then it leaves), or takes that back.
+	// SetBrokerState drains, decommissions or reactivates a broker. Draining moves its open segments.
+	// Decommissioning moves all its replicas and then removes it from the cluster.
 	SetBrokerState(context.Context, *v1.SetBrokerStateRequest) (*v1.SetBrokerStateResponse, error)
-	// ClearFailed has a broker whose storage has failed recover its folder, as a restart of its process would: what is on the disk is verified, written
-	// again and synced before it takes anything.
+	// ClearFailed makes a broker with failed storage run crash recovery without a restart. It
+	// verifies, rewrites and fsyncs its data before it accepts writes.
 	ClearFailed(context.Context, *v1.ClearFailedRequest) (*v1.ClearFailedResponse, error)
-	// ResolveSegment gives up what no copy of a segment holds any more. Without lost_from and give_up it changes nothing and answers what could be
-	// given up, and why not more or less. There is no way back.
+	// ResolveSegment declares the unrecoverable records of a segment lost, which cannot be undone.
+	// Without `lost_from` or `give_up`, it only reports the state of the replicas.
 	ResolveSegment(context.Context, *v1.ResolveSegmentRequest) (*v1.ResolveSegmentResponse, error)
-	// SplitRange replaces a range by its two halves while records come in. The same again answers the same.
+	// SplitRange splits a range in half, online. It is idempotent.
 	SplitRange(context.Context, *v1.SplitRangeRequest) (*v1.SplitRangeResponse, error)
-	// MergeRanges replaces the two halves of a range by one.
+	// MergeRanges merges two sibling ranges, online.
 	MergeRanges(context.Context, *v1.MergeRangesRequest) (*v1.MergeRangesResponse, error)
-	// RaiseLevel raises the level of the cluster's commands and formats, which every broker must understand. There is no way back.
+	// RaiseLevel raises the cluster's feature level, which cannot be undone. Every broker must
+	// support the new level.
 	RaiseLevel(context.Context, *v1.RaiseLevelRequest) (*v1.RaiseLevelResponse, error)
+	// GetTieringStatus returns the upload backlog and the health of the buckets.
 	GetTieringStatus(context.Context, *v1.GetTieringStatusRequest) (*v1.GetTieringStatusResponse, error)
-	// SetTieringPaused stops or resumes uploads, evictions and retention of the whole cluster. Reads from buckets go on.
+	// SetTieringPaused pauses or resumes uploads, eviction and retention in the whole cluster. Reads
+	// from buckets continue.
 	SetTieringPaused(context.Context, *v1.SetTieringPausedRequest) (*v1.SetTieringPausedResponse, error)
-	// ReclaimBucket takes a bucket back that this cluster has given up to another copy of itself, which must be gone.
+	// ReclaimBucket takes a bucket back from a clone of this cluster. Stop the clone first.
 	ReclaimBucket(context.Context, *v1.ReclaimBucketRequest) (*v1.ReclaimBucketResponse, error)
-	// MoveBucket records that a bucket lies at another URL now, once everything that is on record there was found in the new place. Tiering must be paused.
+	// MoveBucket records a bucket's new URL after checking that all its objects exist there. It
+	// copies nothing. Tiering must be paused.
 	MoveBucket(context.Context, *v1.MoveBucketRequest) (*v1.MoveBucketResponse, error)
-	// FlushTopic closes a topic's open segments and returns once everything that was acknowledged before the call is in its bucket.
+	// FlushTopic seals a topic's open segments and waits until every record acknowledged before the
+	// call is in the bucket.
 	FlushTopic(context.Context, *v1.FlushTopicRequest) (*v1.FlushTopicResponse, error)
-	// SweepBuckets looks through the cluster's buckets and deletes what recorded facts condemn. What no record speaks of is only told.
+	// SweepBuckets deletes objects that the metadata marks for deletion. Unknown objects are only
+	// reported.
 	SweepBuckets(context.Context, *v1.SweepBucketsRequest) (*v1.SweepBucketsResponse, error)
-	// PlanRestore tells what a bucket can bring back, and what not. It changes nothing, but calls whoever serves the bucket: so it has no HTTP GET.
+	// PlanRestore reports what can be restored from a bucket. It changes nothing, but is not
+	// available over HTTP GET because it contacts a URL that the caller chooses.
 	PlanRestore(context.Context, *v1.PlanRestoreRequest) (*v1.PlanRestoreResponse, error)
+	// RestorePolicies creates the policies from a bucket that do not exist in this cluster.
 	RestorePolicies(context.Context, *v1.RestorePoliciesRequest) (*v1.RestorePoliciesResponse, error)
-	// RestoreTopic brings one topic back. Its ranges end where the bucket's objects do, and go on as new ones.
+	// RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
+	// go to new ranges.
 	RestoreTopic(context.Context, *v1.RestoreTopicRequest) (*v1.RestoreTopicResponse, error)
-	// AdoptTopic copies the objects of a restored topic into this cluster's bucket, so that it needs its source no more.
+	// AdoptTopic copies a restored topic's objects into this cluster's bucket, so that the source is
+	// no longer needed.
 	AdoptTopic(context.Context, *v1.AdoptTopicRequest) (*v1.AdoptTopicResponse, error)
 }
 

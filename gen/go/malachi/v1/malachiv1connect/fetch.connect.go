@@ -60,11 +60,11 @@ var (
 
 // FetchServiceClient is a client for the malachi.v1.FetchService service.
 type FetchServiceClient interface {
-	// Fetch returns what follows the cursor, and the next cursor. Pass the empty cursor to begin at `start`.
+	// Fetch returns a page of records after the cursor, and the next cursor.
 	Fetch(context.Context, *v1.FetchRequest) (*v1.FetchResponse, error)
-	// Subscribe streams what follows the cursor as it arrives, with a heartbeat when there is nothing.
+	// Subscribe streams pages as records are committed, and heartbeats while the topic is idle.
 	Subscribe(context.Context, *v1.SubscribeRequest) (FetchServiceSubscribeClientStream, error)
-	// GetCursor makes a cursor at a place without reading.
+	// GetCursor returns the cursor for a position without reading records.
 	GetCursor(context.Context, *v1.GetCursorRequest) (*v1.GetCursorResponse, error)
 }
 
@@ -96,11 +96,11 @@ func (s FetchServiceSubscribeClientStream) Close() error {
 
 // FetchServiceHandler is an implementation of the malachi.v1.FetchService service.
 type FetchServiceHandler interface {
-	// Fetch returns what follows the cursor, and the next cursor. Pass the empty cursor to begin at `start`.
+	// Fetch returns a page of records after the cursor, and the next cursor.
 	Fetch(context.Context, *v1.FetchRequest) (*v1.FetchResponse, error)
-	// Subscribe streams what follows the cursor as it arrives, with a heartbeat when there is nothing.
+	// Subscribe streams pages as records are committed, and heartbeats while the topic is idle.
 	Subscribe(context.Context, *v1.SubscribeRequest, FetchServiceSubscribeServerStream) error
-	// GetCursor makes a cursor at a place without reading.
+	// GetCursor returns the cursor for a position without reading records.
 	GetCursor(context.Context, *v1.GetCursorRequest) (*v1.GetCursorResponse, error)
 }
 

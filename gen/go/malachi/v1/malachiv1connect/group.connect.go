@@ -133,28 +133,30 @@ var (
 
 // GroupServiceClient is a client for the malachi.v1.GroupService service.
 type GroupServiceClient interface {
-	// Poll is all that a simple reader needs. The first call has no member and joins. Each later one gives the cursor of the page before, which says that this page is worked
-	// off, and returns the next page.
+	// Poll joins, commits, heartbeats and fetches, and is all that a simple consumer needs. A call
+	// without `member` joins. Each later call passes the previous page's cursor, which commits that
+	// page, and returns the next page.
 	Poll(context.Context, *v1.PollRequest) (*v1.PollResponse, error)
-	// Join is a Poll that does not read.
+	// Join adds a member without fetching. It creates the group if needed.
 	Join(context.Context, *v1.JoinRequest) (*v1.JoinResponse, error)
-	// Heartbeat keeps a member that works for long on one page.
+	// Heartbeat extends a member's session without committing.
 	Heartbeat(context.Context, *v1.HeartbeatRequest) (*v1.HeartbeatResponse, error)
-	// Commit says up to where records are worked off. It is a heartbeat, too.
+	// Commit stores a member's position. It also counts as a heartbeat.
 	Commit(context.Context, *v1.CommitRequest) (*v1.CommitResponse, error)
-	// Leave ends a member. Others get its ranges at once.
+	// Leave removes a member and reassigns its ranges immediately.
 	Leave(context.Context, *v1.LeaveRequest) (*v1.LeaveResponse, error)
-	// GetAssignment tells what a member reads. It is no heartbeat.
+	// GetAssignment returns a member's ranges. It does not count as a heartbeat.
 	GetAssignment(context.Context, *v1.GetAssignmentRequest) (*v1.GetAssignmentResponse, error)
-	// Reconcile gives out at once what splits and merges have changed, which happens by itself within a second.
+	// Reconcile assigns the ranges from recent splits and merges now. Otherwise this happens
+	// automatically within a second.
 	Reconcile(context.Context, *v1.ReconcileRequest) (*v1.ReconcileResponse, error)
-	// ListGroups lists the groups of a topic by name.
+	// ListGroups lists a topic's consumer groups in name order.
 	ListGroups(context.Context, *v1.ListGroupsRequest) (*v1.ListGroupsResponse, error)
-	// DescribeGroup tells members, positions and how far they are behind.
+	// DescribeGroup returns a group's members, committed positions and lag.
 	DescribeGroup(context.Context, *v1.DescribeGroupRequest) (*v1.DescribeGroupResponse, error)
-	// ResetGroup puts a group elsewhere. It makes the group if there is none.
+	// ResetGroup sets a group's position. It creates the group if needed.
 	ResetGroup(context.Context, *v1.ResetGroupRequest) (*v1.ResetGroupResponse, error)
-	// DeleteGroup forgets a group. Who joins under its name later begins a new one.
+	// DeleteGroup deletes a group and its position. A later join creates a new group.
 	DeleteGroup(context.Context, *v1.DeleteGroupRequest) (*v1.DeleteGroupResponse, error)
 }
 
@@ -166,28 +168,30 @@ func NewGroupServiceClient(client *connect.Client) GroupServiceClient {
 
 // GroupServiceHandler is an implementation of the malachi.v1.GroupService service.
 type GroupServiceHandler interface {
-	// Poll is all that a simple reader needs. The first call has no member and joins. Each later one gives the cursor of the page before, which says that this page is worked
-	// off, and returns the next page.
+	// Poll joins, commits, heartbeats and fetches, and is all that a simple consumer needs. A call
+	// without `member` joins. Each later call passes the previous page's cursor, which commits that
+	// page, and returns the next page.
 	Poll(context.Context, *v1.PollRequest) (*v1.PollResponse, error)
-	// Join is a Poll that does not read.
+	// Join adds a member without fetching. It creates the group if needed.
 	Join(context.Context, *v1.JoinRequest) (*v1.JoinResponse, error)
-	// Heartbeat keeps a member that works for long on one page.
+	// Heartbeat extends a member's session without committing.
 	Heartbeat(context.Context, *v1.HeartbeatRequest) (*v1.HeartbeatResponse, error)
-	// Commit says up to where records are worked off. It is a heartbeat, too.
+	// Commit stores a member's position. It also counts as a heartbeat.
 	Commit(context.Context, *v1.CommitRequest) (*v1.CommitResponse, error)
-	// Leave ends a member. Others get its ranges at once.
+	// Leave removes a member and reassigns its ranges immediately.
 	Leave(context.Context, *v1.LeaveRequest) (*v1.LeaveResponse, error)
-	// GetAssignment tells what a member reads. It is no heartbeat.
+	// GetAssignment returns a member's ranges. It does not count as a heartbeat.
 	GetAssignment(context.Context, *v1.GetAssignmentRequest) (*v1.GetAssignmentResponse, error)
-	// Reconcile gives out at once what splits and merges have changed, which happens by itself within a second.
+	// Reconcile assigns the ranges from recent splits and merges now. Otherwise this happens
+	// automatically within a second.
 	Reconcile(context.Context, *v1.ReconcileRequest) (*v1.ReconcileResponse, error)
-	// ListGroups lists the groups of a topic by name.
+	// ListGroups lists a topic's consumer groups in name order.
 	ListGroups(context.Context, *v1.ListGroupsRequest) (*v1.ListGroupsResponse, error)
-	// DescribeGroup tells members, positions and how far they are behind.
+	// DescribeGroup returns a group's members, committed positions and lag.
 	DescribeGroup(context.Context, *v1.DescribeGroupRequest) (*v1.DescribeGroupResponse, error)
-	// ResetGroup puts a group elsewhere. It makes the group if there is none.
+	// ResetGroup sets a group's position. It creates the group if needed.
 	ResetGroup(context.Context, *v1.ResetGroupRequest) (*v1.ResetGroupResponse, error)
-	// DeleteGroup forgets a group. Who joins under its name later begins a new one.
+	// DeleteGroup deletes a group and its position. A later join creates a new group.
 	DeleteGroup(context.Context, *v1.DeleteGroupRequest) (*v1.DeleteGroupResponse, error)
 }
 

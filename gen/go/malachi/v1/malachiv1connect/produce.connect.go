@@ -52,12 +52,13 @@ var (
 type ProduceServiceClient interface {
 	// Produce appends records, or batches built by an SDK, to one topic.
 	//
-	// A request with `records` succeeds only if every record is stored. It waits for a failover until its deadline
-	// (default 10 s, at most 60 s). If it fails after the append was attempted, the second error detail is a
-	// ProduceResponse with the result of each record; over gRPC and gRPC-Web that detail is omitted above 4 KiB.
+	// A request with `records` succeeds only if every record is stored. It waits for a failover until
+	// its deadline (default 10 s, at most 60 s). If it fails after the append was attempted, the
+	// second error detail is a ProduceResponse with the result of each record; over gRPC and gRPC-Web
+	// that detail is omitted above 4 KiB.
 	Produce(context.Context, *v1.ProduceRequest) (*v1.ProduceResponse, error)
-	// GetRoutes says which slices of the topic's keyspace are ranges of their own, so that an SDK can cut batches that fit. Advisory:
-	// a stale route costs a hop, never correctness.
+	// GetRoutes returns the brokers and the topic's active ranges, so that an SDK can batch per
+	// range. A stale route costs an extra hop but does not affect correctness.
 	GetRoutes(context.Context, *v1.GetRoutesRequest) (*v1.GetRoutesResponse, error)
 }
 
@@ -71,12 +72,13 @@ func NewProduceServiceClient(client *connect.Client) ProduceServiceClient {
 type ProduceServiceHandler interface {
 	// Produce appends records, or batches built by an SDK, to one topic.
 	//
-	// A request with `records` succeeds only if every record is stored. It waits for a failover until its deadline
-	// (default 10 s, at most 60 s). If it fails after the append was attempted, the second error detail is a
-	// ProduceResponse with the result of each record; over gRPC and gRPC-Web that detail is omitted above 4 KiB.
+	// A request with `records` succeeds only if every record is stored. It waits for a failover until
+	// its deadline (default 10 s, at most 60 s). If it fails after the append was attempted, the
+	// second error detail is a ProduceResponse with the result of each record; over gRPC and gRPC-Web
+	// that detail is omitted above 4 KiB.
 	Produce(context.Context, *v1.ProduceRequest) (*v1.ProduceResponse, error)
-	// GetRoutes says which slices of the topic's keyspace are ranges of their own, so that an SDK can cut batches that fit. Advisory:
-	// a stale route costs a hop, never correctness.
+	// GetRoutes returns the brokers and the topic's active ranges, so that an SDK can batch per
+	// range. A stale route costs an extra hop but does not affect correctness.
 	GetRoutes(context.Context, *v1.GetRoutesRequest) (*v1.GetRoutesResponse, error)
 }
 

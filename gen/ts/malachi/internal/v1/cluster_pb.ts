@@ -17,7 +17,7 @@ export const file_malachi_internal_v1_cluster: GenFile = /*@__PURE__*/
  */
 export type HelloRequest = Message<"malachi.internal.v1.HelloRequest"> & {
   /**
-   * Who asks, for the log of the one who answers.
+   * The caller, for logging.
    *
    * @generated from field: fixed64 broker = 1;
    */
@@ -46,14 +46,14 @@ export type HelloResponse = Message<"malachi.internal.v1.HelloResponse"> & {
   broker: bigint;
 
   /**
-   * Empty: this broker belongs to no cluster.
+   * Empty if the broker is uninitialized.
    *
    * @generated from field: bytes cluster_id = 2;
    */
   clusterId: Uint8Array;
 
   /**
-   * Where this broker says that it is called.
+   * The broker's advertised address.
    *
    * @generated from field: string rpc_address = 3;
    */
@@ -65,21 +65,21 @@ export type HelloResponse = Message<"malachi.internal.v1.HelloResponse"> & {
   gossipAddress: string;
 
   /**
-   * This broker has an order to found.
+   * The broker is configured, or was asked, to bootstrap a cluster.
    *
    * @generated from field: bool wants_founding = 5;
    */
   wantsFounding: boolean;
 
   /**
-   * The addresses of that order, sorted; empty for an order to this broker alone.
+   * The sorted founder addresses; empty for a single-broker bootstrap.
    *
    * @generated from field: repeated string founding_list = 6;
    */
   foundingList: string[];
 
   /**
-   * This broker has asked a member to admit it and does not know the answer yet: it is neither of a cluster nor of none.
+   * A Join by this broker has an unknown outcome, so it may already be a member.
    *
    * @generated from field: bool joining = 7;
    */
@@ -108,7 +108,7 @@ export type HelloResponse = Message<"malachi.internal.v1.HelloResponse"> & {
   diskTotalBytes: bigint;
 
   /**
-   * The start of this process, as in JoinRequest, once the cluster has registered it.
+   * The start token from JoinRequest, once the cluster has registered it.
    *
    * @generated from field: bytes start = 12;
    */
@@ -152,7 +152,7 @@ export type JoinRequest = Message<"malachi.internal.v1.JoinRequest"> & {
   gossipAddress: string;
 
   /**
-   * The highest level that the new broker understands.
+   * The highest feature level that the broker supports.
    *
    * @generated from field: uint32 level = 6;
    */
@@ -164,8 +164,9 @@ export type JoinRequest = Message<"malachi.internal.v1.JoinRequest"> & {
   attributes: { [key: string]: string };
 
   /**
-   * A start of a broker that has a disk: its boot, how far its journal was before, and 16 bytes drawn for this start. The member registers it, so that of
-   * a folder and its copy one is refused before it takes part in anything.
+   * Set by a restarting broker: its boot number, its previous journal position, and a random
+   * 16-byte start token. The member registers them, so that a cloned data directory is refused
+   * before it participates.
    *
    * @generated from field: uint64 boot = 8;
    */
@@ -204,28 +205,29 @@ export type JoinResponse = Message<"malachi.internal.v1.JoinResponse"> & {
   clusterId: Uint8Array;
 
   /**
-   * Not empty: the broker will never be admitted as it is, and why.
+   * If set, the reason why the broker is permanently refused.
    *
    * @generated from field: string refused = 2;
    */
   refused: string;
 
   /**
-   * Brokers of the cluster, so that the new one finds them before it has heard of them.
+   * Addresses of the members, for use until the new broker has the metadata.
    *
    * @generated from field: repeated malachi.internal.v1.KnownBroker known = 3;
    */
   known: KnownBroker[];
 
   /**
-   * How often the broker's metadata replicas were given to others because it was away for too long.
+   * Number of times that the broker's Raft replicas were retired after a long outage.
    *
    * @generated from field: uint32 generation = 4;
    */
   generation: number;
 
   /**
-   * What is registered of the broker, if it was there before: its boot, and how far its journal was. A disk that falls short was cloned or rolled back.
+   * The broker's previously registered boot number and journal position. A disk with lower values
+   * was cloned or rolled back.
    *
    * @generated from field: uint64 registered_boot = 5;
    */
@@ -237,7 +239,7 @@ export type JoinResponse = Message<"malachi.internal.v1.JoinResponse"> & {
   registeredGroup: bigint;
 
   /**
-   * The start that the request told of is registered.
+   * Whether the start in the request was registered.
    *
    * @generated from field: bool registered = 7;
    */
@@ -288,7 +290,7 @@ export const KnownBrokerSchema: GenMessage<KnownBroker> = /*@__PURE__*/
  */
 export type InitRequest = Message<"malachi.internal.v1.InitRequest"> & {
   /**
-   * Found although a seed can't be asked whether it belongs to a cluster.
+   * Bootstrap even if a seed is unreachable and may belong to a cluster.
    *
    * @generated from field: bool ignore_unreachable = 1;
    */
@@ -320,7 +322,7 @@ export const InitResponseSchema: GenMessage<InitResponse> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_cluster, 6);
 
 /**
- * What a member tells of itself by gossip: at most 512 bytes, encoded.
+ * MemberMeta is a broker's gossip payload. It is at most 512 bytes when encoded.
  *
  * @generated from message malachi.internal.v1.MemberMeta
  */
@@ -366,21 +368,21 @@ export type MemberMeta = Message<"malachi.internal.v1.MemberMeta"> & {
   version: string;
 
   /**
-   * The highest level that it understands.
+   * The highest feature level that the broker supports.
    *
    * @generated from field: uint32 level = 9;
    */
   level: number;
 
   /**
-   * How busy it is, in thousandths.
+   * Load, in thousandths.
    *
    * @generated from field: uint32 load = 10;
    */
   load: number;
 
   /**
-   * As HelloResponse.state: a broker whose storage has failed, or is full, gets nothing new.
+   * As in HelloResponse. Brokers with failed or full storage get no new segments.
    *
    * @generated from field: string state = 11;
    */
@@ -395,14 +397,14 @@ export const MemberMetaSchema: GenMessage<MemberMeta> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_cluster, 7);
 
 /**
- * How a broker finds its cluster: founding, joining, and what members tell each other of themselves. Ids are 64-bit brokers and 16-byte
- * clusters.
+ * ClusterService bootstraps a cluster and admits brokers. Broker IDs are 64 bits, and cluster IDs
+ * are 16 bytes.
  *
  * @generated from service malachi.internal.v1.ClusterService
  */
 export const ClusterService: GenService<{
   /**
-   * Hello asks who listens here. It changes nothing and is answered by a broker of no cluster too.
+   * Hello returns the broker's identity and state. Uninitialized brokers respond too.
    *
    * @generated from rpc malachi.internal.v1.ClusterService.Hello
    */
@@ -412,7 +414,7 @@ export const ClusterService: GenService<{
     output: typeof HelloResponseSchema;
   },
   /**
-   * Join asks a member to admit a new broker. Asking again is harmless.
+   * Join asks a member to admit a broker. It is idempotent.
    *
    * @generated from rpc malachi.internal.v1.ClusterService.Join
    */
@@ -422,7 +424,7 @@ export const ClusterService: GenService<{
     output: typeof JoinResponseSchema;
   },
   /**
-   * Init orders a broker of no cluster to found one. Answered with the cluster's id once it is founded.
+   * Init bootstraps a cluster on an uninitialized broker and returns its ID.
    *
    * @generated from rpc malachi.internal.v1.ClusterService.Init
    */

@@ -150,7 +150,7 @@ export type ResolveRequest = Message<"malachi.internal.v1.ResolveRequest"> & {
   segment?: SegmentKey | undefined;
 
   /**
-   * Neither: nothing is changed.
+   * Without lost_from and give_up, the call only reports.
    *
    * @generated from field: optional uint64 lost_from = 2;
    */
@@ -238,14 +238,14 @@ export const ResolveCopySchema: GenMessage<ResolveCopy> = /*@__PURE__*/
  */
 export type ReplaceRangesRequest = Message<"malachi.internal.v1.ReplaceRangesRequest"> & {
   /**
-   * One to split, or two to merge, by position.
+   * One range to split, or two to merge, in keyspace order.
    *
    * @generated from field: repeated malachi.internal.v1.RangeKey ranges = 1;
    */
   ranges: RangeKey[];
 
   /**
-   * The topic must not have more ranges at a time because of it; 0: as many as a topic may have.
+   * Maximum number of active ranges afterwards; 0 uses the hard limit.
    *
    * @generated from field: uint32 at_most = 2;
    */
@@ -264,7 +264,7 @@ export const ReplaceRangesRequestSchema: GenMessage<ReplaceRangesRequest> = /*@_
  */
 export type ReplaceRangesResponse = Message<"malachi.internal.v1.ReplaceRangesResponse"> & {
   /**
-   * What took their place, by position.
+   * The new ranges, in keyspace order.
    *
    * @generated from field: repeated malachi.internal.v1.RangeKey ranges = 1;
    */
@@ -279,13 +279,14 @@ export const ReplaceRangesResponseSchema: GenMessage<ReplaceRangesResponse> = /*
   messageDesc(file_malachi_internal_v1_coordinator, 11);
 
 /**
- * What brokers ask the coordinator of a topic: the broker that leads the topic's vnode. Another one answers with STALE_ROUTE.
+ * CoordinatorService is served by the leader of a topic's metadata shard. Other brokers return
+ * STALE_ROUTE.
  *
  * @generated from service malachi.internal.v1.CoordinatorService
  */
 export const CoordinatorService: GenService<{
   /**
-   * EnsureHead opens the segment that a range needs, and closes one that can't be served any more.
+   * EnsureHead gives a range a writable open segment, sealing an unusable one first.
    *
    * @generated from rpc malachi.internal.v1.CoordinatorService.EnsureHead
    */
@@ -295,7 +296,8 @@ export const CoordinatorService: GenService<{
     output: typeof EnsureHeadResponseSchema;
   },
   /**
-   * RequestPass asks for a pass over an open segment: by its primary (size, age, want of quorum), or by whoever could not reach it.
+   * RequestPass starts the seal protocol for an open segment. The primary calls it for size, age or
+   * a lost quorum; other brokers call it if the primary is unreachable.
    *
    * @generated from rpc malachi.internal.v1.CoordinatorService.RequestPass
    */
@@ -305,7 +307,7 @@ export const CoordinatorService: GenService<{
     output: typeof RequestPassResponseSchema;
   },
   /**
-   * Blocked lists what ranges wait for.
+   * Blocked lists the blocked ranges, with the cause.
    *
    * @generated from rpc malachi.internal.v1.CoordinatorService.Blocked
    */
@@ -315,7 +317,7 @@ export const CoordinatorService: GenService<{
     output: typeof BlockedResponseSchema;
   },
   /**
-   * Resolve gives up what no copy of a segment holds, or says what could be given up.
+   * Resolve reports the unrecoverable records of a segment, or declares them lost.
    *
    * @generated from rpc malachi.internal.v1.CoordinatorService.Resolve
    */

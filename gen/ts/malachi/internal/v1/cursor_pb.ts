@@ -13,7 +13,8 @@ export const file_malachi_internal_v1_cursor: GenFile = /*@__PURE__*/
   fileDesc("CiBtYWxhY2hpL2ludGVybmFsL3YxL2N1cnNvci5wcm90bxITbWFsYWNoaS5pbnRlcm5hbC52MSJlCgZDdXJzb3ISEQoJdG9waWNfdWlkGAEgASgMEjYKCXBvc2l0aW9ucxgCIAMoCzIjLm1hbGFjaGkuaW50ZXJuYWwudjEuQ3Vyc29yUG9zaXRpb24SEAoIcm90YXRpb24YAyABKA0iZAoOQ3Vyc29yUG9zaXRpb24SEAoIdGltZWxpbmUYASABKAQSEQoJcmFuZ2Vfc2VxGAIgASgNEg4KBnByZWZpeBgDIAEoDRINCgVkZXB0aBgEIAEoDRIOCgZvZmZzZXQYBSABKAQiWwoMTWVtYmVyQ3Vyc29yEg4KBm1lbWJlchgBIAEoDBISCgpnZW5lcmF0aW9uGAIgASgEEicKAmF0GAMgASgLMhsubWFsYWNoaS5pbnRlcm5hbC52MS5DdXJzb3JCP1o9Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvaW50cmEvdjE7aW50cmF2MWIGcHJvdG8z");
 
 /**
- * Cursor is the body of a cursor token. The format is frozen: tokens live for years in other people's databases.
+ * Cursor is the body of a cursor token. The format is frozen, because applications store tokens
+ * indefinitely.
  *
  * @generated from message malachi.internal.v1.Cursor
  */
@@ -31,7 +32,7 @@ export type Cursor = Message<"malachi.internal.v1.Cursor"> & {
   positions: CursorPosition[];
 
   /**
-   * Index of the position that is read first next.
+   * Index of the position at which the next read starts.
    *
    * @generated from field: uint32 rotation = 3;
    */
@@ -46,7 +47,7 @@ export const CursorSchema: GenMessage<Cursor> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_cursor, 0);
 
 /**
- * CursorPosition says that of the slice everything below offset in the range was delivered.
+ * CursorPosition means that the slice's records below offset in the range were delivered.
  *
  * @generated from message malachi.internal.v1.CursorPosition
  */
@@ -96,7 +97,7 @@ export type MemberCursor = Message<"malachi.internal.v1.MemberCursor"> & {
   member: Uint8Array;
 
   /**
-   * The group's when the cursor was made.
+   * The group's generation when the cursor was issued.
    *
    * @generated from field: uint64 generation = 2;
    */

@@ -39,7 +39,7 @@ export const ReplicaRequestSchema: GenMessage<ReplicaRequest> = /*@__PURE__*/
  */
 export type ReplicaResponse = Message<"malachi.internal.v1.ReplicaResponse"> & {
   /**
-   * Who answers, and under which boot.
+   * The responding broker.
    *
    * @generated from field: fixed64 broker = 1;
    */
@@ -80,14 +80,14 @@ export const NumbersRequestSchema: GenMessage<NumbersRequest> = /*@__PURE__*/
  */
 export type NumbersResponse = Message<"malachi.internal.v1.NumbersResponse"> & {
   /**
-   * The broker was removed from the cluster, for ever.
+   * The broker was permanently removed from the cluster.
    *
    * @generated from field: bool removed = 1;
    */
   removed: boolean;
 
   /**
-   * By group; those without a quorum are missing.
+   * Replica number by group. Groups without a quorum are omitted.
    *
    * @generated from field: map<uint64, uint32> numbers = 2;
    */
@@ -102,15 +102,16 @@ export const NumbersResponseSchema: GenMessage<NumbersResponse> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_groups, 3);
 
 /**
- * What brokers ask each other of the Raft groups that hold the metadata. A group is root (1) or a vnode (16 + its id). Each counts the replicas of a
- * broker by itself.
+ * GroupService reports on the membership of Raft groups, not of consumer groups. Group 1 is the
+ * root group, and 16+n is metadata shard n. Each group numbers a broker's replicas independently.
  *
  * @generated from service malachi.internal.v1.GroupService
  */
 export const GroupService: GenService<{
   /**
-   * Replica asks a broker for its replica of a group, before the group's leader relies on it. It is answered once the replica has everything that was
-   * committed before the question; an error says that it does not run, or that it can't tell.
+   * Replica checks a broker's replica before the leader relies on it. It returns once the replica
+   * has every entry committed before the call, and fails if the replica is not running or cannot
+   * confirm that.
    *
    * @generated from rpc malachi.internal.v1.GroupService.Replica
    */
@@ -120,7 +121,8 @@ export const GroupService: GenService<{
     output: typeof ReplicaResponseSchema;
   },
   /**
-   * Numbers asks under which numbers a broker takes part in the groups. One whose replica was taken out while it was away learns its next number so.
+   * Numbers returns a broker's replica number in each group. A broker that was removed from a group
+   * while offline learns its next number this way.
    *
    * @generated from rpc malachi.internal.v1.GroupService.Numbers
    */

@@ -37,7 +37,7 @@ export type ProbeResponse = Message<"malachi.internal.v1.ProbeResponse"> & {
   diskStalled: boolean;
 
   /**
-   * The brokers that did not answer its last probe.
+   * The brokers that did not respond to its last probe.
    *
    * @generated from field: repeated fixed64 unreachable = 2;
    */
@@ -52,7 +52,8 @@ export const ProbeResponseSchema: GenMessage<ProbeResponse> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_health, 1);
 
 /**
- * HealthService lets brokers probe each other. A broker that is starting, or predates it, answers "unimplemented".
+ * HealthService lets brokers probe each other. A broker that is starting, or predates the service,
+ * returns "unimplemented".
  *
  * @generated from service malachi.internal.v1.HealthService
  */

@@ -17,7 +17,7 @@ export const file_malachi_internal_v1_manifest: GenFile = /*@__PURE__*/
   fileDesc("CiJtYWxhY2hpL2ludGVybmFsL3YxL21hbmlmZXN0LnByb3RvEhNtYWxhY2hpLmludGVybmFsLnYxIsMDCg1Ub3BpY01hbmlmZXN0EhIKCmNsdXN0ZXJfaWQYASABKAwSCwoDdWlkGAIgASgMEgwKBG5hbWUYAyABKAkSFAoMbWV0YV92ZXJzaW9uGAQgASgEEjYKBXN0YXRlGAUgASgOMicubWFsYWNoaS5pbnRlcm5hbC52MS5NYW5pZmVzdFRvcGljU3RhdGUSEwoLY3JlYXRlX3RpbWUYBiABKBASKgoGbGFiZWxzGAcgAygLMhoubWFsYWNoaS5pbnRlcm5hbC52MS5MYWJlbBIbChNkZWxldGlvbl9wcm90ZWN0aW9uGAggASgIEhYKDmluaXRpYWxfcmFuZ2VzGAkgASgNEg4KBnBvbGljeRgKIAEoCRIPCgdidWNrZXRzGAsgAygJEjQKB29yaWdpbnMYDCADKAsyIy5tYWxhY2hpLmludGVybmFsLnYxLk1hbmlmZXN0T3JpZ2luEjIKBnJhbmdlcxgNIAMoCzIiLm1hbGFjaGkuaW50ZXJuYWwudjEuTWFuaWZlc3RSYW5nZRI0CgZncm91cHMYDiABKAsyJC5tYWxhY2hpLmludGVybmFsLnYxLk1hbmlmZXN0U2VjdGlvbiI3Cg5NYW5pZmVzdE9yaWdpbhISCgpjbHVzdGVyX2lkGAEgASgMEhEKCXRvcGljX3VpZBgCIAEoDCLKAgoNTWFuaWZlc3RSYW5nZRIQCgh0aW1lbGluZRgBIAEoBhILCgNzZXEYAiABKA0SFAoMc2xpY2VfcHJlZml4GAMgASgNEhMKC3NsaWNlX2RlcHRoGAQgASgNEjYKBXN0YXRlGAUgASgOMicubWFsYWNoaS5pbnRlcm5hbC52MS5NYW5pZmVzdFJhbmdlU3RhdGUSNAoHcGFyZW50cxgGIAMoCzIjLm1hbGFjaGkuaW50ZXJuYWwudjEuTWFuaWZlc3RQYXJlbnQSDQoFc3RhcnQYByABKAQSEgoKc2VhbGVkX2VuZBgIIAEoBBIUCgxuZXh0X3NlZ21lbnQYCSABKA0SNgoIc2VnbWVudHMYCiADKAsyJC5tYWxhY2hpLmludGVybmFsLnYxLk1hbmlmZXN0U2VnbWVudBIQCghyZXN0b3JlZBgLIAEoCCJnCg5NYW5pZmVzdFBhcmVudBIQCgh0aW1lbGluZRgBIAEoBhILCgNzZXEYAiABKA0SFAoMc2xpY2VfcHJlZml4GAMgASgNEhMKC3NsaWNlX2RlcHRoGAQgASgNEgsKA2VuZBgFIAEoBCKhAgoPTWFuaWZlc3RTZWdtZW50EgsKA3NlcRgBIAEoDRI4CgVzdGF0ZRgCIAEoDjIpLm1hbGFjaGkuaW50ZXJuYWwudjEuTWFuaWZlc3RTZWdtZW50U3RhdGUSDAoEYmFzZRgDIAEoBBILCgNlbmQYBCABKAQSEgoKZGF0YV9ieXRlcxgFIAEoBBIOCgZkaWdlc3QYBiABKAYSEQoJc2VhbF90aW1lGAcgASgQEi8KBGxvc3MYCCABKAsyIS5tYWxhY2hpLmludGVybmFsLnYxLk1hbmlmZXN0TG9zcxIPCgdhdHRlbXB0GAkgASgNEjMKBm9iamVjdBgKIAEoCzIjLm1hbGFjaGkuaW50ZXJuYWwudjEuTWFuaWZlc3RPYmplY3QiagoMTWFuaWZlc3RMb3NzEhEKCWxvc3RfZnJvbRgBIAEoBBISCgpkYXRhX2J5dGVzGAIgASgEEg4KBmRpZ2VzdBgDIAEoBhIMCgR0aW1lGAQgASgQEhUKDWNvdW50X3Vua25vd24YBSABKAgiXgoOTWFuaWZlc3RPYmplY3QSDwoHYXR0ZW1wdBgBIAEoDRINCgVieXRlcxgCIAEoBBIOCgZidWNrZXQYAyABKA0SDAoEdGltZRgEIAEoEBIOCgZvcmlnaW4YBSABKA0iMAoPTWFuaWZlc3RTZWN0aW9uEg8KB3ZlcnNpb24YASABKA0SDAoEYm9keRgCIAEoDCJECg5Hcm91cEZyb250aWVycxIyCgZncm91cHMYASADKAsyIi5tYWxhY2hpLmludGVybmFsLnYxLkdyb3VwRnJvbnRpZXIiYAoNR3JvdXBGcm9udGllchIMCgRuYW1lGAEgASgJEhIKCmdlbmVyYXRpb24YAiABKAQSLQoIZnJvbnRpZXIYAyABKAsyGy5tYWxhY2hpLmludGVybmFsLnYxLkN1cnNvciJ5Cg5Hcm91cHNNYW5pZmVzdBISCgpjbHVzdGVyX2lkGAEgASgMEhEKCXRvcGljX3VpZBgCIAEoDBIPCgd2ZXJzaW9uGAMgASgEEi8KBmdyb3VwcxgEIAMoCzIfLm1hbGFjaGkuaW50ZXJuYWwudjEuR3JvdXBQbGFjZSJyCgpHcm91cFBsYWNlEgwKBG5hbWUYASABKAkSEgoKZ2VuZXJhdGlvbhgCIAEoBBItCghmcm9udGllchgDIAEoCzIbLm1hbGFjaGkuaW50ZXJuYWwudjEuQ3Vyc29yEhMKC2NvbW1pdF90aW1lGAQgASgQInwKD0NsdXN0ZXJNYW5pZmVzdBISCgpjbHVzdGVyX2lkGAEgASgMEg8KB3ZlcnNpb24YAiABKAQSDQoFbGV2ZWwYAyABKA0SNQoIcG9saWNpZXMYBCADKAsyIy5tYWxhY2hpLmludGVybmFsLnYxLk1hbmlmZXN0UG9saWN5ImcKDk1hbmlmZXN0UG9saWN5EgwKBG5hbWUYASABKAkSDwoHdmVyc2lvbhgCIAEoBBI2CghzZXR0aW5ncxgDIAMoCzIkLm1hbGFjaGkuaW50ZXJuYWwudjEuTWFuaWZlc3RTZXR0aW5nIkYKD01hbmlmZXN0U2V0dGluZxILCgNrZXkYASABKAkSDgoEdGV4dBgCIAEoCUgAEg0KA29mZhgDIAEoCEgAQgcKBXZhbHVlKn4KEk1hbmlmZXN0VG9waWNTdGF0ZRIkCiBNQU5JRkVTVF9UT1BJQ19TVEFURV9VTlNQRUNJRklFRBAAEh8KG01BTklGRVNUX1RPUElDX1NUQVRFX0FDVElWRRABEiEKHU1BTklGRVNUX1RPUElDX1NUQVRFX0RFTEVUSU5HEAIqvQEKEk1hbmlmZXN0UmFuZ2VTdGF0ZRIkCiBNQU5JRkVTVF9SQU5HRV9TVEFURV9VTlNQRUNJRklFRBAAEh8KG01BTklGRVNUX1JBTkdFX1NUQVRFX0FDVElWRRABEiAKHE1BTklGRVNUX1JBTkdFX1NUQVRFX1NFQUxJTkcQAhIfChtNQU5JRkVTVF9SQU5HRV9TVEFURV9TRUFMRUQQAxIdChlNQU5JRkVTVF9SQU5HRV9TVEFURV9TVFVCEAQqqAEKFE1hbmlmZXN0U2VnbWVudFN0YXRlEiYKIk1BTklGRVNUX1NFR01FTlRfU1RBVEVfVU5TUEVDSUZJRUQQABIfChtNQU5JRkVTVF9TRUdNRU5UX1NUQVRFX09QRU4QARIhCh1NQU5JRkVTVF9TRUdNRU5UX1NUQVRFX1NFQUxFRBACEiQKIE1BTklGRVNUX1NFR01FTlRfU1RBVEVfQUJBTkRPTkVEEANCP1o9Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvaW50cmEvdjE7aW50cmF2MWIGcHJvdG8z", [file_malachi_internal_v1_cursor, file_malachi_internal_v1_metadata]);
 
 /**
- * One applied state of a topic.
+ * A snapshot of a topic's metadata.
  *
  * @generated from message malachi.internal.v1.TopicManifest
  */
@@ -70,35 +70,35 @@ export type TopicManifest = Message<"malachi.internal.v1.TopicManifest"> & {
   initialRanges: number;
 
   /**
-   * Name of the policy that it is bound to; empty: "default".
+   * Name of the topic's policy; empty means "default".
    *
    * @generated from field: string policy = 10;
    */
   policy: string;
 
   /**
-   * URLs that objects name by their place here, from 1.
+   * Bucket URLs, which objects reference by 1-based index.
    *
    * @generated from field: repeated string buckets = 11;
    */
   buckets: string[];
 
   /**
-   * Names under which objects lie that are not this cluster's own, by their place here, from 1.
+   * Key prefixes of objects that other clusters or topics wrote, referenced by 1-based index.
    *
    * @generated from field: repeated malachi.internal.v1.ManifestOrigin origins = 12;
    */
   origins: ManifestOrigin[];
 
   /**
-   * By (timeline, seq).
+   * Sorted by (timeline, seq).
    *
    * @generated from field: repeated malachi.internal.v1.ManifestRange ranges = 13;
    */
   ranges: ManifestRange[];
 
   /**
-   * A body of GroupFrontiers.
+   * An encoded GroupFrontiers.
    *
    * @generated from field: malachi.internal.v1.ManifestSection groups = 14;
    */
@@ -113,7 +113,7 @@ export const TopicManifestSchema: GenMessage<TopicManifest> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_manifest, 0);
 
 /**
- * Whose name an object bears.
+ * The cluster and topic in an object's key.
  *
  * @generated from message malachi.internal.v1.ManifestOrigin
  */
@@ -171,14 +171,14 @@ export type ManifestRange = Message<"malachi.internal.v1.ManifestRange"> & {
   parents: ManifestParent[];
 
   /**
-   * First offset still there.
+   * First retained offset.
    *
    * @generated from field: uint64 start = 7;
    */
   start: bigint;
 
   /**
-   * End of the closed segments.
+   * End of the sealed segments.
    *
    * @generated from field: uint64 sealed_end = 8;
    */
@@ -190,14 +190,14 @@ export type ManifestRange = Message<"malachi.internal.v1.ManifestRange"> & {
   nextSegment: number;
 
   /**
-   * By seq; at most the last one is open.
+   * Sorted by seq. Only the last can be open.
    *
    * @generated from field: repeated malachi.internal.v1.ManifestSegment segments = 10;
    */
   segments: ManifestSegment[];
 
   /**
-   * A restore has ended it at what it could bring back: what lay beyond is lost.
+   * A restore sealed the range. Any records past its end are lost.
    *
    * @generated from field: bool restored = 11;
    */
@@ -295,7 +295,7 @@ export type ManifestSegment = Message<"malachi.internal.v1.ManifestSegment"> & {
   loss?: ManifestLoss | undefined;
 
   /**
-   * Newest name that an upload was given; 0: none.
+   * Latest upload attempt; 0 if none.
    *
    * @generated from field: uint32 attempt = 9;
    */
@@ -315,7 +315,7 @@ export const ManifestSegmentSchema: GenMessage<ManifestSegment> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_manifest, 4);
 
 /**
- * What is lost of a segment: everything from an offset on.
+ * The loss of a segment's records from an offset to its end.
  *
  * @generated from message malachi.internal.v1.ManifestLoss
  */
@@ -326,7 +326,7 @@ export type ManifestLoss = Message<"malachi.internal.v1.ManifestLoss"> & {
   lostFrom: bigint;
 
   /**
-   * Of what remains.
+   * Size of the remaining data.
    *
    * @generated from field: uint64 data_bytes = 2;
    */
@@ -364,7 +364,7 @@ export const ManifestLossSchema: GenMessage<ManifestLoss> = /*@__PURE__*/
  */
 export type ManifestObject = Message<"malachi.internal.v1.ManifestObject"> & {
   /**
-   * The one in its name.
+   * The attempt number in the object's key.
    *
    * @generated from field: uint32 attempt = 1;
    */
@@ -376,7 +376,7 @@ export type ManifestObject = Message<"malachi.internal.v1.ManifestObject"> & {
   bytes: bigint;
 
   /**
-   * Place in buckets.
+   * 1-based index into buckets.
    *
    * @generated from field: uint32 bucket = 3;
    */
@@ -388,7 +388,7 @@ export type ManifestObject = Message<"malachi.internal.v1.ManifestObject"> & {
   time: bigint;
 
   /**
-   * Place in origins; 0: the name is this cluster's and topic's own.
+   * 1-based index into origins; 0 means this cluster and topic.
    *
    * @generated from field: uint32 origin = 5;
    */
@@ -403,7 +403,7 @@ export const ManifestObjectSchema: GenMessage<ManifestObject> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_manifest, 6);
 
 /**
- * A part of a manifest with a version of its own. Absent where it has nothing to say.
+ * A separately versioned part of a manifest, omitted if empty.
  *
  * @generated from message malachi.internal.v1.ManifestSection
  */
@@ -427,7 +427,7 @@ export const ManifestSectionSchema: GenMessage<ManifestSection> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_manifest, 7);
 
 /**
- * Version 1 of the groups' section. By name.
+ * Version 1 of the groups section, sorted by name.
  *
  * @generated from message malachi.internal.v1.GroupFrontiers
  */
@@ -460,7 +460,7 @@ export type GroupFrontier = Message<"malachi.internal.v1.GroupFrontier"> & {
   generation: bigint;
 
   /**
-   * Everything below was delivered. Its topic is the manifest's.
+   * The committed position in the manifest's topic.
    *
    * @generated from field: malachi.internal.v1.Cursor frontier = 3;
    */
@@ -475,7 +475,7 @@ export const GroupFrontierSchema: GenMessage<GroupFrontier> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_manifest, 9);
 
 /**
- * Where the consumer groups of a topic stand. It has versions of its own.
+ * A separately versioned backup of a topic's consumer group positions.
  *
  * @generated from message malachi.internal.v1.GroupsManifest
  */
@@ -496,7 +496,7 @@ export type GroupsManifest = Message<"malachi.internal.v1.GroupsManifest"> & {
   version: bigint;
 
   /**
-   * By name.
+   * Sorted by name.
    *
    * @generated from field: repeated malachi.internal.v1.GroupPlace groups = 4;
    */
@@ -525,14 +525,14 @@ export type GroupPlace = Message<"malachi.internal.v1.GroupPlace"> & {
   generation: bigint;
 
   /**
-   * Everything below was worked off. Its topic is the manifest's.
+   * The committed position in the manifest's topic.
    *
    * @generated from field: malachi.internal.v1.Cursor frontier = 3;
    */
   frontier?: Cursor | undefined;
 
   /**
-   * When that was recorded.
+   * Time of the last commit.
    *
    * @generated from field: sfixed64 commit_time = 4;
    */
@@ -547,7 +547,7 @@ export const GroupPlaceSchema: GenMessage<GroupPlace> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_manifest, 11);
 
 /**
- * What is cluster-wide, of one state of root. No secrets.
+ * A snapshot of the cluster-wide settings in the root group. It contains no secrets.
  *
  * @generated from message malachi.internal.v1.ClusterManifest
  */
@@ -568,7 +568,7 @@ export type ClusterManifest = Message<"malachi.internal.v1.ClusterManifest"> & {
   level: number;
 
   /**
-   * By name.
+   * Sorted by name.
    *
    * @generated from field: repeated malachi.internal.v1.ManifestPolicy policies = 4;
    */
@@ -597,7 +597,7 @@ export type ManifestPolicy = Message<"malachi.internal.v1.ManifestPolicy"> & {
   version: bigint;
 
   /**
-   * By key. A field that is not here is unset.
+   * Sorted by key. Omitted settings are unset.
    *
    * @generated from field: repeated malachi.internal.v1.ManifestSetting settings = 3;
    */
@@ -625,7 +625,7 @@ export type ManifestSetting = Message<"malachi.internal.v1.ManifestSetting"> & {
    */
   value: {
     /**
-     * As the command line writes it.
+     * The value in CLI syntax.
      *
      * @generated from field: string text = 2;
      */
@@ -664,7 +664,7 @@ export enum ManifestTopicState {
   ACTIVE = 1,
 
   /**
-   * Deleted: nothing of it comes back.
+   * The topic was deleted and is not restored.
    *
    * @generated from enum value: MANIFEST_TOPIC_STATE_DELETING = 2;
    */

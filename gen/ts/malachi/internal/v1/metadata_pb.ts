@@ -19,7 +19,7 @@ export const file_malachi_internal_v1_metadata: GenFile = /*@__PURE__*/
  */
 export type MetadataCommand = Message<"malachi.internal.v1.MetadataCommand"> & {
   /**
-   * The level that introduced this command. A replica of a lower level stops without applying it.
+   * The feature level that introduced this command. A replica that does not support it stops.
    *
    * @generated from field: uint32 level = 1;
    */
@@ -177,7 +177,7 @@ export const MetadataCommandSchema: GenMessage<MetadataCommand> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 0);
 
 /**
- * Changes of consumer groups, one after the other. Each is applied or refused for itself.
+ * A sequence of consumer group changes. Each is applied or refused independently.
  *
  * @generated from message malachi.internal.v1.ChangeGroups
  */
@@ -282,7 +282,7 @@ export type WorkedPosition = Message<"malachi.internal.v1.WorkedPosition"> & {
   at?: CursorPosition | undefined;
 
   /**
-   * The member has nothing from there on in hand.
+   * The member holds no fetched records after this position.
    *
    * @generated from field: bool idle = 2;
    */
@@ -297,7 +297,7 @@ export const WorkedPositionSchema: GenMessage<WorkedPosition> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 3);
 
 /**
- * A consumer group as recorded.
+ * The stored state of a consumer group.
  *
  * @generated from message malachi.internal.v1.GroupRecord
  */
@@ -355,7 +355,8 @@ export const GroupRecordSchema: GenMessage<GroupRecord> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 4);
 
 /**
- * Marks the memberless groups of a topic as idle, and deletes those that have been idle for max_idle. Level 4.
+ * Marks the memberless groups of a topic as idle, and deletes those that have been idle for
+ * max_idle. Level 4.
  *
  * @generated from message malachi.internal.v1.ExpireGroups
  */
@@ -439,7 +440,7 @@ export type GroupPosition = Message<"malachi.internal.v1.GroupPosition"> & {
   at?: CursorPosition | undefined;
 
   /**
-   * Places in the list of members, from 1 on. 0: nobody.
+   * 1-based index into members, as is next; 0 means none.
    *
    * @generated from field: uint32 owner = 2;
    */
@@ -464,7 +465,7 @@ export const GroupPositionSchema: GenMessage<GroupPosition> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 7);
 
 /**
- * Tells a vnode the cluster's level, which is that of the command. From then on the defaults and bounds of that level decide.
+ * Switches the shard to the defaults and limits of the command's feature level.
  *
  * @generated from message malachi.internal.v1.AdoptLevel
  */
@@ -479,7 +480,7 @@ export const AdoptLevelSchema: GenMessage<AdoptLevel> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 8);
 
 /**
- * The first command of a vnode: what it owns.
+ * The first command of a shard. It assigns the shard's arcs of the hash ring.
  *
  * @generated from message malachi.internal.v1.InitVnode
  */
@@ -578,7 +579,7 @@ export type CreateTopic = Message<"malachi.internal.v1.CreateTopic"> & {
   time: bigint;
 
   /**
-   * Name of the policy that it is bound to; empty: "default".
+   * Name of the topic's policy; empty means "default".
    *
    * @generated from field: string policy = 8;
    */
@@ -678,7 +679,7 @@ export type DeleteTopic = Message<"malachi.internal.v1.DeleteTopic"> & {
   name: string;
 
   /**
-   * Empty: whichever bears the name.
+   * Empty matches any topic with the name.
    *
    * @generated from field: bytes uid = 2;
    */
@@ -690,7 +691,7 @@ export type DeleteTopic = Message<"malachi.internal.v1.DeleteTopic"> & {
   nonce: Uint8Array;
 
   /**
-   * 0: any.
+   * 0 disables the check.
    *
    * @generated from field: uint64 expect_version = 4;
    */
@@ -800,7 +801,7 @@ export type OpenSegment = Message<"malachi.internal.v1.OpenSegment"> & {
   range?: RangeKey | undefined;
 
   /**
-   * Seq that the segment takes: the compare-and-set on the range's tail.
+   * Seq of the new segment, used as a compare-and-set on the range's tail.
    *
    * @generated from field: uint32 seq = 4;
    */
@@ -904,7 +905,7 @@ export type SealSegment = Message<"malachi.internal.v1.SealSegment"> & {
   producerTableBytes: number;
 
   /**
-   * Who voted. Recorded in the log, not in the state.
+   * Brokers that responded to the fence. Recorded in the log, not in the state.
    *
    * @generated from field: repeated fixed64 votes = 10;
    */
@@ -921,15 +922,15 @@ export type SealSegment = Message<"malachi.internal.v1.SealSegment"> & {
   reason: SealReason;
 
   /**
-   * The segment that takes the appends from here on; its topic, range and base must fit the seal.
+   * The successor segment. Its topic, range and base must match the seal.
    *
    * @generated from field: malachi.internal.v1.OpenSegment next = 13;
    */
   next?: OpenSegment | undefined;
 
   /**
-   * Replicas that are gone for good and count as votes for the base, by an operator's order (reason OPERATOR). What they held beyond
-   * the end is recorded as lost.
+   * Replicas that an operator declared lost (reason OPERATOR). They count as fence responses at the
+   * base offset, and anything they held past the end is recorded as lost.
    *
    * @generated from field: repeated fixed64 gone = 14;
    */
@@ -944,7 +945,7 @@ export const SealSegmentSchema: GenMessage<SealSegment> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 19);
 
 /**
- * Level 3. Ends ranges for ever and puts others in their place, which follow from them: two halves of one, or the one that two halves make.
+ * Seals ranges and creates their children: a split or a merge. Level 3.
  *
  * @generated from message malachi.internal.v1.ReplaceRanges
  */
@@ -960,21 +961,21 @@ export type ReplaceRanges = Message<"malachi.internal.v1.ReplaceRanges"> & {
   topicUid: Uint8Array;
 
   /**
-   * One to split, or two to merge, by position.
+   * One range to split, or two to merge, in keyspace order.
    *
    * @generated from field: repeated malachi.internal.v1.RangeKey ranges = 3;
    */
   ranges: RangeKey[];
 
   /**
-   * Of their open segments, without a next one.
+   * Seals of the ranges' open segments, without successors.
    *
    * @generated from field: repeated malachi.internal.v1.SealSegment seals = 4;
    */
   seals: SealSegment[];
 
   /**
-   * The topic must not have more ranges at a time because of it; 0: as many as a topic may have.
+   * Maximum number of active ranges afterwards; 0 uses the hard limit.
    *
    * @generated from field: uint32 at_most = 5;
    */
@@ -989,7 +990,7 @@ export const ReplaceRangesSchema: GenMessage<ReplaceRanges> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 20);
 
 /**
- * Changes who holds copies of a sealed segment.
+ * Changes the replica set of a sealed segment.
  *
  * @generated from message malachi.internal.v1.UpdateReplicas
  */
@@ -1010,7 +1011,7 @@ export type UpdateReplicas = Message<"malachi.internal.v1.UpdateReplicas"> & {
   segment?: SegmentKey | undefined;
 
   /**
-   * The replica version that the caller saw: a compare-and-set.
+   * Expected replica version, for compare-and-set.
    *
    * @generated from field: uint64 expect_version = 4;
    */
@@ -1027,21 +1028,23 @@ export type UpdateReplicas = Message<"malachi.internal.v1.UpdateReplicas"> & {
   broker: bigint;
 
   /**
-   * Confirm: the boot under which the broker has proved its copy. Recorded in the log, not in the state.
+   * For CONFIRM: the boot in which the broker verified its replica. Recorded in the log, not in the
+   * state.
    *
    * @generated from field: uint64 boot = 7;
    */
   boot: bigint;
 
   /**
-   * Drop: the broker is decommissioned or removed, so the copy may go although fewer than wanted stay.
+   * For DROP: the broker is decommissioned or removed, so the drop may leave the segment
+   * under-replicated.
    *
    * @generated from field: bool gone = 8;
    */
   gone: boolean;
 
   /**
-   * Drop: how many copies the topic's policy wants now. 0: the replication factor recorded at the open.
+   * For DROP: the policy's current replication factor; 0 uses the one recorded at open.
    *
    * @generated from field: uint32 wanted = 9;
    */
@@ -1056,7 +1059,7 @@ export const UpdateReplicasSchema: GenMessage<UpdateReplicas> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 21);
 
 /**
- * Records by an operator's order that a sealed segment has lost everything from an offset on.
+ * Records an operator's declaration that records of a sealed segment are lost.
  *
  * @generated from message malachi.internal.v1.ResolveSegment
  */
@@ -1087,7 +1090,7 @@ export type ResolveSegment = Message<"malachi.internal.v1.ResolveSegment"> & {
   lostFrom: bigint;
 
   /**
-   * Of what remains: length of header and batches, and digest.
+   * Size of the remaining header and batches, which digest also covers.
    *
    * @generated from field: uint64 data_bytes = 6;
    */
@@ -1104,14 +1107,14 @@ export type ResolveSegment = Message<"malachi.internal.v1.ResolveSegment"> & {
   time: bigint;
 
   /**
-   * The replica version that the caller saw: a compare-and-set.
+   * Expected replica version, for compare-and-set.
    *
    * @generated from field: uint64 expect_version = 9;
    */
   expectVersion: bigint;
 
   /**
-   * Places before lost_from that nobody holds any more, in order. data_bytes and digest are with what stands there instead.
+   * Lost spans before lost_from, in order. data_bytes and digest include their placeholders.
    *
    * @generated from field: repeated malachi.internal.v1.LostPlace places = 10;
    */
@@ -1126,7 +1129,8 @@ export const ResolveSegmentSchema: GenMessage<ResolveSegment> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 22);
 
 /**
- * Names the next object of a sealed segment: an upload may begin under it. Every earlier name that is not the object's is condemned by it.
+ * Reserves the next object key of a sealed segment for an upload. All earlier keys, except that of
+ * the recorded object, become garbage.
  *
  * @generated from message malachi.internal.v1.RaiseAttempt
  */
@@ -1147,14 +1151,14 @@ export type RaiseAttempt = Message<"malachi.internal.v1.RaiseAttempt"> & {
   segment?: SegmentKey | undefined;
 
   /**
-   * The attempt that the caller saw: a compare-and-set.
+   * Expected attempt, for compare-and-set.
    *
    * @generated from field: uint32 expect_attempt = 4;
    */
   expectAttempt: number;
 
   /**
-   * The segment may have an object, which is to be made anew and stays until the new one is recorded.
+   * Allows replacing an existing object, which stays until the new one is recorded.
    *
    * @generated from field: bool renew = 5;
    */
@@ -1169,7 +1173,7 @@ export const RaiseAttemptSchema: GenMessage<RaiseAttempt> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 23);
 
 /**
- * Makes an object exist: the only command that does.
+ * Records a completed upload. Only this command makes an uploaded object live.
  *
  * @generated from message malachi.internal.v1.MarkTiered
  */
@@ -1190,14 +1194,14 @@ export type MarkTiered = Message<"malachi.internal.v1.MarkTiered"> & {
   segment?: SegmentKey | undefined;
 
   /**
-   * Must be the current one.
+   * Must be the current attempt.
    *
    * @generated from field: uint32 attempt = 4;
    */
   attempt: number;
 
   /**
-   * Of the bytes that were sent: must be what the record says is left of the segment.
+   * Size of the uploaded data. It and digest must match the segment's metadata.
    *
    * @generated from field: uint64 data_bytes = 5;
    */
@@ -1209,14 +1213,14 @@ export type MarkTiered = Message<"malachi.internal.v1.MarkTiered"> & {
   digest: bigint;
 
   /**
-   * Length of the object, footer included, as the store has confirmed it.
+   * Size of the object including the footer, as confirmed by the store.
    *
    * @generated from field: uint64 object_bytes = 7;
    */
   objectBytes: bigint;
 
   /**
-   * Where it lies: a bucket URL.
+   * Bucket URL.
    *
    * @generated from field: string bucket = 8;
    */
@@ -1236,7 +1240,8 @@ export const MarkTieredSchema: GenMessage<MarkTiered> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 24);
 
 /**
- * Takes an object off the record that does not hold what it should, while local copies do. Its name is never used again.
+ * Removes a missing or corrupt object from the metadata while local copies exist. Its key is never
+ * reused.
  *
  * @generated from message malachi.internal.v1.ForgetObject
  */
@@ -1270,7 +1275,7 @@ export const ForgetObjectSchema: GenMessage<ForgetObject> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 25);
 
 /**
- * Lowers the number of local copies that are wanted of a tiered segment.
+ * Evicts a tiered segment by lowering its target number of local copies.
  *
  * @generated from message malachi.internal.v1.DropLocal
  */
@@ -1291,7 +1296,7 @@ export type DropLocal = Message<"malachi.internal.v1.DropLocal"> & {
   segment?: SegmentKey | undefined;
 
   /**
-   * The replica version that the caller saw: a compare-and-set.
+   * Expected replica version, for compare-and-set.
    *
    * @generated from field: uint64 expect_version = 4;
    */
@@ -1311,7 +1316,8 @@ export const DropLocalSchema: GenMessage<DropLocal> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 26);
 
 /**
- * Moves the start of a range to the end of a closed segment: what lies before is to be deleted.
+ * Advances the start of a range to the end of a sealed segment, which marks all earlier data for
+ * deletion.
  *
  * @generated from message malachi.internal.v1.AdvanceStart
  */
@@ -1350,7 +1356,7 @@ export const AdvanceStartSchema: GenMessage<AdvanceStart> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 27);
 
 /**
- * Makes the times of a topic's closed segments good after a clock has jumped.
+ * Corrects the timestamps of a topic's sealed segments after a clock jump.
  *
  * @generated from message malachi.internal.v1.CorrectTimes
  */
@@ -1366,7 +1372,7 @@ export type CorrectTimes = Message<"malachi.internal.v1.CorrectTimes"> & {
   topicUid: Uint8Array;
 
   /**
-   * Set back: times beyond this become now, if the topic is at this version.
+   * After a backward jump: times later than this become now, if the topic is at expect_version.
    *
    * @generated from field: sfixed64 beyond = 3;
    */
@@ -1383,7 +1389,8 @@ export type CorrectTimes = Message<"malachi.internal.v1.CorrectTimes"> & {
   expectVersion: bigint;
 
   /**
-   * Set ahead, where by is not 0: times until then get so much more, once for each until.
+   * After a forward jump (by is not 0): times up to this one advance by that amount, once per value
+   * of until.
    *
    * @generated from field: sfixed64 until = 6;
    */
@@ -1403,7 +1410,7 @@ export const CorrectTimesSchema: GenMessage<CorrectTimes> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 28);
 
 /**
- * Drops the entries of segments that lie wholly before the start. Their seqs are never used again.
+ * Removes the metadata of segments before the range's start. Their seqs are never reused.
  *
  * @generated from message malachi.internal.v1.ForgetSegments
  */
@@ -1424,7 +1431,7 @@ export type ForgetSegments = Message<"malachi.internal.v1.ForgetSegments"> & {
   range?: RangeKey | undefined;
 
   /**
-   * Entries below this seq go.
+   * Segments below this seq are removed.
    *
    * @generated from field: uint32 before_seq = 4;
    */
@@ -1439,20 +1446,20 @@ export const ForgetSegmentsSchema: GenMessage<ForgetSegments> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 29);
 
 /**
- * Begins to bring back a topic from a bucket. Until FinishImport nobody finds it by its name.
+ * Starts restoring a topic. It is not visible by name until FinishImport.
  *
  * @generated from message malachi.internal.v1.ImportTopic
  */
 export type ImportTopic = Message<"malachi.internal.v1.ImportTopic"> & {
   /**
-   * The topic as it will be. Its ranges count and its nonce is that of the import.
+   * The restored topic, including its number of ranges. Its nonce identifies the import.
    *
    * @generated from field: malachi.internal.v1.TopicRecord topic = 1;
    */
   topic?: TopicRecord | undefined;
 
   /**
-   * Without their segments, which follow by ImportSegments.
+   * The ranges without their segments, which ImportSegments adds.
    *
    * @generated from field: repeated malachi.internal.v1.RangeRecord ranges = 2;
    */
@@ -1467,7 +1474,7 @@ export const ImportTopicSchema: GenMessage<ImportTopic> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 30);
 
 /**
- * Adds closed segments to a range of a topic that is being imported.
+ * Adds sealed segments to a range of a topic that is being imported.
  *
  * @generated from message malachi.internal.v1.ImportSegments
  */
@@ -1488,7 +1495,7 @@ export type ImportSegments = Message<"malachi.internal.v1.ImportSegments"> & {
   range?: RangeKey | undefined;
 
   /**
-   * How many the range has: a compare-and-set.
+   * Expected number of segments in the range, for compare-and-set.
    *
    * @generated from field: uint32 have = 4;
    */
@@ -1508,7 +1515,7 @@ export const ImportSegmentsSchema: GenMessage<ImportSegments> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 31);
 
 /**
- * Makes an imported topic live, or drops what was imported.
+ * Activates an imported topic, or aborts the import.
  *
  * @generated from message malachi.internal.v1.FinishImport
  */
@@ -1542,7 +1549,7 @@ export const FinishImportSchema: GenMessage<FinishImport> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 32);
 
 /**
- * What a command answers. It never depends on anything but the state and the command.
+ * The result of a command. It depends only on the state and the command.
  *
  * @generated from message malachi.internal.v1.MetadataResult
  */
@@ -1553,7 +1560,7 @@ export type MetadataResult = Message<"malachi.internal.v1.MetadataResult"> & {
   outcome: Outcome;
 
   /**
-   * The command's effect was there already: it, or an earlier copy of it, was applied before.
+   * The command had already been applied.
    *
    * @generated from field: bool already = 2;
    */
@@ -1570,21 +1577,21 @@ export type MetadataResult = Message<"malachi.internal.v1.MetadataResult"> & {
   metaVersion: bigint;
 
   /**
-   * Open and seal: the segment as recorded.
+   * For open and seal: the resulting segment.
    *
    * @generated from field: malachi.internal.v1.SegmentRecord segment = 5;
    */
   segment?: SegmentRecord | undefined;
 
   /**
-   * Seal with a next segment: that one as recorded.
+   * For a seal with a successor: the new segment.
    *
    * @generated from field: malachi.internal.v1.SegmentRecord next = 6;
    */
   next?: SegmentRecord | undefined;
 
   /**
-   * For people: which check refused.
+   * Human-readable reason for a refusal.
    *
    * @generated from field: string detail = 7;
    */
@@ -1677,7 +1684,7 @@ export type SegmentRecord = Message<"malachi.internal.v1.SegmentRecord"> & {
   openNonce: Uint8Array;
 
   /**
-   * While the segment is open.
+   * Set only while the segment is open.
    *
    * @generated from field: bytes header = 9;
    */
@@ -1729,14 +1736,14 @@ export type SegmentRecord = Message<"malachi.internal.v1.SegmentRecord"> & {
   sealNonce: Uint8Array;
 
   /**
-   * Brokers that are to get a copy.
+   * Brokers that are receiving a replica.
    *
    * @generated from field: repeated fixed64 incoming = 19;
    */
   incoming: bigint[];
 
   /**
-   * Rises with every change of replicas and incoming after the seal.
+   * Increases with every change of replicas or incoming after the seal.
    *
    * @generated from field: uint64 replica_version = 20;
    */
@@ -1748,7 +1755,7 @@ export type SegmentRecord = Message<"malachi.internal.v1.SegmentRecord"> & {
   loss?: LossRecord | undefined;
 
   /**
-   * Number of the newest name that an upload of it was given; 0: none.
+   * Latest upload attempt; 0 if none.
    *
    * @generated from field: uint32 attempt = 22;
    */
@@ -1760,28 +1767,28 @@ export type SegmentRecord = Message<"malachi.internal.v1.SegmentRecord"> & {
   object?: ObjectRecord | undefined;
 
   /**
-   * Most local copies that are wanted, where an eviction has lowered it; one more than the number.
+   * One more than the target number of local copies after an eviction; 0 if not evicted.
    *
    * @generated from field: uint32 local_wanted_plus_one = 24;
    */
   localWantedPlusOne: number;
 
   /**
-   * When the start of the range went beyond it; 0: it did not.
+   * When retention expired the segment; 0 if it has not.
    *
    * @generated from field: sfixed64 delete_time = 25;
    */
   deleteTime: bigint;
 
   /**
-   * The newest attempt may still be marked.
+   * The latest attempt can still be recorded by MarkTiered.
    *
    * @generated from field: bool uploading = 26;
    */
   uploading: boolean;
 
   /**
-   * Fewer copies than the quorum held all of it when it was sealed.
+   * Fewer replicas than the quorum were complete when the segment was sealed.
    *
    * @generated from field: bool thin = 27;
    */
@@ -1822,7 +1829,7 @@ export type ObjectRecord = Message<"malachi.internal.v1.ObjectRecord"> & {
   time: bigint;
 
   /**
-   * Under whose names it lies, where that is another cluster or topic: of what was restored and not copied yet.
+   * The cluster and topic in the object's key, if it was restored and not yet adopted.
    *
    * @generated from field: bytes origin_cluster = 5;
    */
@@ -1842,7 +1849,7 @@ export const ObjectRecordSchema: GenMessage<ObjectRecord> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 36);
 
 /**
- * What an operator has given up of a segment.
+ * The part of a segment that an operator declared lost.
  *
  * @generated from message malachi.internal.v1.LossRecord
  */
@@ -1878,7 +1885,7 @@ export type LossRecord = Message<"malachi.internal.v1.LossRecord"> & {
   places: LostPlace[];
 
   /**
-   * What the object holds that was there then, if that is not what the seal recorded: the segment had lost something before.
+   * Content of the object at that time, if an earlier loss made it differ from the seal.
    *
    * @generated from field: uint64 object_end = 7;
    */
@@ -1903,13 +1910,14 @@ export const LossRecordSchema: GenMessage<LossRecord> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 37);
 
 /**
- * Batches of a segment that are lost: a batch of kind "lost" with these values stands in their place, of the same length.
+ * A span of lost batches. A placeholder batch of kind "lost", with these values and the same
+ * length, replaces it.
  *
  * @generated from message malachi.internal.v1.LostPlace
  */
 export type LostPlace = Message<"malachi.internal.v1.LostPlace"> & {
   /**
-   * In the segment's file.
+   * Byte position in the segment file.
    *
    * @generated from field: uint64 position = 1;
    */
@@ -2020,7 +2028,7 @@ export type RangeRecord = Message<"malachi.internal.v1.RangeRecord"> & {
   start: bigint;
 
   /**
-   * End of the closed segments.
+   * End of the sealed segments.
    *
    * @generated from field: uint64 sealed_end = 9;
    */
@@ -2032,7 +2040,7 @@ export type RangeRecord = Message<"malachi.internal.v1.RangeRecord"> & {
   segments: number;
 
   /**
-   * Ended by a restore: what lay beyond its end is lost.
+   * A restore sealed the range. Any records past its end are lost.
    *
    * @generated from field: bool restored = 11;
    */
@@ -2054,7 +2062,8 @@ export const RangeRecordSchema: GenMessage<RangeRecord> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 40);
 
 /**
- * Some segments of the range before it in a snapshot: by seq; at most the last one is open.
+ * A chunk of the preceding range's segments in a snapshot, sorted by seq. Only the last can be
+ * open.
  *
  * @generated from message malachi.internal.v1.SegmentRecords
  */
@@ -2095,7 +2104,8 @@ export const AppliedUpdateSchema: GenMessage<AppliedUpdate> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_metadata, 42);
 
 /**
- * One topic of a snapshot. Its ranges follow, and after each range its segments, so that no single message grows with the topic.
+ * One topic of a snapshot. Its ranges follow, and after each range its segments, so that no single
+ * message grows with the topic.
  *
  * @generated from message malachi.internal.v1.TopicRecord
  */
@@ -2168,7 +2178,7 @@ export type TopicRecord = Message<"malachi.internal.v1.TopicRecord"> & {
   ranges: number;
 
   /**
-   * Hash of the settings that it was created with: a retry of the creation must bring the same.
+   * Hash of the creation settings, which a retried CreateTopic must match.
    *
    * @generated from field: fixed64 created_with = 14;
    */
@@ -2182,14 +2192,14 @@ export type TopicRecord = Message<"malachi.internal.v1.TopicRecord"> & {
   policy: string;
 
   /**
-   * When a restore brought it back; 0: it was created here.
+   * When the topic was restored; 0 if it was created in this cluster.
    *
    * @generated from field: sfixed64 restore_time = 16;
    */
   restoreTime: bigint;
 
   /**
-   * Until when times were corrected for a clock that was set ahead.
+   * The latest CorrectTimes.until that was applied.
    *
    * @generated from field: sfixed64 corrected_until = 17;
    */
@@ -2252,7 +2262,7 @@ export const TombstoneRecordSchema: GenMessage<TombstoneRecord> = /*@__PURE__*/
  */
 export type MetadataSnapshotHeader = Message<"malachi.internal.v1.MetadataSnapshotHeader"> & {
   /**
-   * The highest level that introduced anything in it.
+   * The highest feature level that the snapshot needs.
    *
    * @generated from field: uint32 level = 1;
    */
@@ -2289,14 +2299,14 @@ export type MetadataSnapshotHeader = Message<"malachi.internal.v1.MetadataSnapsh
   tombstones: bigint;
 
   /**
-   * Uids in the frames behind the tombstones; from level 2.
+   * Number of UIDs in the frames after the tombstones; from level 2.
    *
    * @generated from field: uint64 buried = 8;
    */
   buried: bigint;
 
   /**
-   * Consumer groups in the frames behind them; from level 3.
+   * Number of consumer groups in the frames after those; from level 3.
    *
    * @generated from field: uint64 groups = 9;
    */
@@ -2311,7 +2321,7 @@ export const MetadataSnapshotHeaderSchema: GenMessage<MetadataSnapshotHeader> = 
   messageDesc(file_malachi_internal_v1_metadata, 45);
 
 /**
- * Topics that were forgotten so long ago that only their uids are kept, in order.
+ * Compact tombstones: the sorted UIDs of topics that were deleted long ago.
  *
  * @generated from message malachi.internal.v1.BuriedTopics
  */
@@ -2488,21 +2498,21 @@ export enum ReplicaChange {
   UNSPECIFIED = 0,
 
   /**
-   * The broker is to get a copy. Until it is confirmed it counts for nothing.
+   * The broker will receive a replica, which does not count until it is confirmed.
    *
    * @generated from enum value: REPLICA_CHANGE_INCOMING = 1;
    */
   INCOMING = 1,
 
   /**
-   * The incoming broker holds a proved copy.
+   * The incoming broker has a verified replica.
    *
    * @generated from enum value: REPLICA_CHANGE_CONFIRM = 2;
    */
   CONFIRM = 2,
 
   /**
-   * The broker holds no copy any more, or none that counts: it may be deleted.
+   * The broker's replica no longer counts and may be deleted.
    *
    * @generated from enum value: REPLICA_CHANGE_DROP = 3;
    */

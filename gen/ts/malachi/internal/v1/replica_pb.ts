@@ -15,7 +15,7 @@ export const file_malachi_internal_v1_replica: GenFile = /*@__PURE__*/
   fileDesc("CiFtYWxhY2hpL2ludGVybmFsL3YxL3JlcGxpY2EucHJvdG8SE21hbGFjaGkuaW50ZXJuYWwudjEiYQoJUGVlckVycm9yEi0KB3JlZnVzYWwYASABKA4yHC5tYWxhY2hpLmludGVybmFsLnYxLlJlZnVzYWwSDAoEdGV4dBgCIAEoCRIXCg9vdXRjb21lX3Vua25vd24YAyABKAgibgoLU2hpcFJlcXVlc3QSDAoEZnJvbRgBIAEoBhIMCgRib290GAIgASgEEg4KBm51bWJlchgDIAEoBBIzCgdhcHBlbmRzGAQgAygLMiIubWFsYWNoaS5pbnRlcm5hbC52MS5TZWdtZW50QXBwZW5kImEKDVNlZ21lbnRBcHBlbmQSMAoHc2VnbWVudBgBIAEoCzIfLm1hbGFjaGkuaW50ZXJuYWwudjEuU2VnbWVudEtleRINCgVmaXJzdBgCIAEoBBIPCgdiYXRjaGVzGAMgAygMIkMKDFNoaXBSZXNwb25zZRIzCgdhbnN3ZXJzGAEgAygLMiIubWFsYWNoaS5pbnRlcm5hbC52MS5TZWdtZW50QW5zd2VyIlkKDVNlZ21lbnRBbnN3ZXISLQoHcmVmdXNhbBgBIAEoDjIcLm1hbGFjaGkuaW50ZXJuYWwudjEuUmVmdXNhbBILCgNlbmQYAiABKAQSDAoEdGV4dBgDIAEoCSJyCg5Gb3J3YXJkUmVxdWVzdBIMCgRmcm9tGAEgASgGEgwKBGJvb3QYAiABKAQSDgoGbnVtYmVyGAMgASgEEjQKB2JhdGNoZXMYBCADKAsyIy5tYWxhY2hpLmludGVybmFsLnYxLkZvcndhcmRlZEJhdGNoIlEKDkZvcndhcmRlZEJhdGNoEjAKB3NlZ21lbnQYASABKAsyHy5tYWxhY2hpLmludGVybmFsLnYxLlNlZ21lbnRLZXkSDQoFYmF0Y2gYAiABKAwiRgoPRm9yd2FyZFJlc3BvbnNlEjMKB2Fuc3dlcnMYASADKAsyIi5tYWxhY2hpLmludGVybmFsLnYxLkZvcndhcmRBbnN3ZXIigQEKDUZvcndhcmRBbnN3ZXISLQoFZXJyb3IYASABKAsyHi5tYWxhY2hpLmludGVybmFsLnYxLlBlZXJFcnJvchIMCgRiYXNlGAIgASgEEgsKA2VuZBgDIAEoBBITCgthcHBlbmRfdGltZRgEIAEoEBIRCglkdXBsaWNhdGUYBSABKAgiTwoST3BlblJlcGxpY2FSZXF1ZXN0Eg4KBmhlYWRlchgBIAEoDBILCgNzZXQYAiADKAYSDgoGcXVvcnVtGAMgASgNEgwKBGJvb3QYBCABKAQiFQoTT3BlblJlcGxpY2FSZXNwb25zZSI+CgpBc2tSZXF1ZXN0EjAKB3NlZ21lbnQYASABKAsyHy5tYWxhY2hpLmludGVybmFsLnYxLlNlZ21lbnRLZXkiLAoLQXNrUmVzcG9uc2USDwoHc2VydmluZxgBIAEoCBIMCgRib290GAIgASgEIkAKDERyYWluUmVxdWVzdBIwCgdzZWdtZW50GAEgASgLMh8ubWFsYWNoaS5pbnRlcm5hbC52MS5TZWdtZW50S2V5Ig8KDURyYWluUmVzcG9uc2UiUAoMRmVuY2VSZXF1ZXN0EjAKB3NlZ21lbnQYASABKAsyHy5tYWxhY2hpLmludGVybmFsLnYxLlNlZ21lbnRLZXkSDgoGaGVhZGVyGAIgASgMIlAKDUZlbmNlUmVzcG9uc2USCwoDZW5kGAEgASgEEg0KBWJ5dGVzGAIgASgDEg4KBmRpZ2VzdBgDIAEoBhITCgtsYXN0X2FwcGVuZBgEIAEoECJeCg1FeHRlbmRSZXF1ZXN0EjAKB3NlZ21lbnQYASABKAsyHy5tYWxhY2hpLmludGVybmFsLnYxLlNlZ21lbnRLZXkSDgoGaG9sZGVyGAIgASgGEgsKA2VuZBgDIAEoBCItCg5FeHRlbmRSZXNwb25zZRILCgNlbmQYASABKAQSDgoGZGlnZXN0GAIgASgGIlwKC1NlYWxSZXF1ZXN0EjAKB3NlZ21lbnQYASABKAsyHy5tYWxhY2hpLmludGVybmFsLnYxLlNlZ21lbnRLZXkSCwoDZW5kGAIgASgEEg4KBmRpZ2VzdBgDIAEoBiIOCgxTZWFsUmVzcG9uc2UiPwoLRHJvcFJlcXVlc3QSMAoHc2VnbWVudBgBIAEoCzIfLm1hbGFjaGkuaW50ZXJuYWwudjEuU2VnbWVudEtleSIOCgxEcm9wUmVzcG9uc2UijQEKC1JlYWRSZXF1ZXN0EjAKB3NlZ21lbnQYASABKAsyHy5tYWxhY2hpLmludGVybmFsLnYxLlNlZ21lbnRLZXkSDAoEb3BlbhgCIAEoCBIMCgRmcm9tGAMgASgEEg0KBWxpbWl0GAQgASgEEhEKCW1heF9ieXRlcxgFIAEoDRIOCgZmZW5jZWQYBiABKAgiLAoMUmVhZFJlc3BvbnNlEg8KB2JhdGNoZXMYASADKAwSCwoDZW5kGAIgASgEInEKC1RhaWxSZXF1ZXN0EjAKB3NlZ21lbnQYASABKAsyHy5tYWxhY2hpLmludGVybmFsLnYxLlNlZ21lbnRLZXkSDgoGYmV5b25kGAIgASgEEg8KB3dhaXRfbXMYAyABKA0SDwoHY29udGFjdBgEIAEoCCIhCgxUYWlsUmVzcG9uc2USEQoJY29tbWl0dGVkGAEgASgEIlEKD09mZnNldEF0UmVxdWVzdBIwCgdzZWdtZW50GAEgASgLMh8ubWFsYWNoaS5pbnRlcm5hbC52MS5TZWdtZW50S2V5EgwKBHRpbWUYAiABKBAiIgoQT2Zmc2V0QXRSZXNwb25zZRIOCgZvZmZzZXQYASABKAQiPwoLQ29weVJlcXVlc3QSMAoHc2VnbWVudBgBIAEoCzIfLm1hbGFjaGkuaW50ZXJuYWwudjEuU2VnbWVudEtleSJYCgxDb3B5UmVzcG9uc2USDQoFc3RhdGUYASABKAkSCwoDZW5kGAIgASgEEg0KBWJ5dGVzGAMgASgDEg8KB2RhbWFnZWQYBCABKAgSDAoEYm9vdBgFIAEoBCJnCg5SZWFkUmF3UmVxdWVzdBIwCgdzZWdtZW50GAEgASgLMh8ubWFsYWNoaS5pbnRlcm5hbC52MS5TZWdtZW50S2V5EhAKCHBvc2l0aW9uGAIgASgDEhEKCW1heF9ieXRlcxgDIAEoDSIuCg9SZWFkUmF3UmVzcG9uc2USDAoEZGF0YRgBIAEoDBINCgV0b3RhbBgCIAEoAyJQCg1QcmVmaXhSZXF1ZXN0EjAKB3NlZ21lbnQYASABKAsyHy5tYWxhY2hpLmludGVybmFsLnYxLlNlZ21lbnRLZXkSDQoFbGltaXQYAiABKAQiWgoOUHJlZml4UmVzcG9uc2USDQoFZm91bmQYASABKAgSCwoDZW5kGAIgASgEEg0KBWJ5dGVzGAMgASgEEg4KBmRpZ2VzdBgEIAEoBhINCgVmYXVsdBgFIAEoCSJmChBTZWVPYmplY3RSZXF1ZXN0EjAKB3NlZ21lbnQYASABKAsyHy5tYWxhY2hpLmludGVybmFsLnYxLlNlZ21lbnRLZXkSDwoHYXR0ZW1wdBgCIAEoDRIPCgdyZXBsYWNlGAMgASgIIiEKEVNlZU9iamVjdFJlc3BvbnNlEgwKBHNlZW4YASABKAgiFAoSQ2xlYXJGYWlsZWRSZXF1ZXN0IhUKE0NsZWFyRmFpbGVkUmVzcG9uc2Uq8wQKB1JlZnVzYWwSFwoTUkVGVVNBTF9VTlNQRUNJRklFRBAAEg8KC1JFRlVTQUxfR0FQEAESEAoMUkVGVVNBTF9CVVNZEAISEgoOUkVGVVNBTF9GRU5DRUQQAxISCg5SRUZVU0FMX1NFQUxFRBAEEhoKFlJFRlVTQUxfU1RPUkFHRV9GQUlMRUQQBRIbChdSRUZVU0FMX1VOS05PV05fU0VHTUVOVBAGEhMKD1JFRlVTQUxfREFNQUdFRBAHEhYKElJFRlVTQUxfU1RBTEVfQk9PVBAIEhcKE1JFRlVTQUxfU1RBTEVfUk9VVEUQCRIVChFSRUZVU0FMX0RJU0tfRlVMTBAKEhYKElJFRlVTQUxfT1ZFUkxPQURFRBALEhcKE1JFRlVTQUxfVU5BVkFJTEFCTEUQDBITCg9SRUZVU0FMX0NPUlJVUFQQDRIUChBSRUZVU0FMX0NPTkZMSUNUEA4SEwoPUkVGVVNBTF9JTlZBTElEEA8SFQoRUkVGVVNBTF9UT09fTEFSR0UQEBIWChJSRUZVU0FMX0JFWU9ORF9FTkQQERIbChdSRUZVU0FMX1RPUElDX05PVF9GT1VORBASEhIKDlJFRlVTQUxfQ0xPU0VEEBMSGQoVUkVGVVNBTF9IT0xERVJfRkFJTEVEEBQSFQoRUkVGVVNBTF9OT19RVU9SVU0QFRIdChlSRUZVU0FMX1BPTElDWV9VTlJFU09MVkVEEBYSGgoWUkVGVVNBTF9TVEFMRV9TRVFVRU5DRRAXEhsKF1JFRlVTQUxfRkVOQ0VEX1BST0RVQ0VSEBgSEwoPUkVGVVNBTF9SRVNQTElUEBkykwsKDlJlcGxpY2FTZXJ2aWNlEksKBFNoaXASIC5tYWxhY2hpLmludGVybmFsLnYxLlNoaXBSZXF1ZXN0GiEubWFsYWNoaS5pbnRlcm5hbC52MS5TaGlwUmVzcG9uc2USVAoHRm9yd2FyZBIjLm1hbGFjaGkuaW50ZXJuYWwudjEuRm9yd2FyZFJlcXVlc3QaJC5tYWxhY2hpLmludGVybmFsLnYxLkZvcndhcmRSZXNwb25zZRJgCgtPcGVuUmVwbGljYRInLm1hbGFjaGkuaW50ZXJuYWwudjEuT3BlblJlcGxpY2FSZXF1ZXN0GigubWFsYWNoaS5pbnRlcm5hbC52MS5PcGVuUmVwbGljYVJlc3BvbnNlEkgKA0FzaxIfLm1hbGFjaGkuaW50ZXJuYWwudjEuQXNrUmVxdWVzdBogLm1hbGFjaGkuaW50ZXJuYWwudjEuQXNrUmVzcG9uc2USTgoFRHJhaW4SIS5tYWxhY2hpLmludGVybmFsLnYxLkRyYWluUmVxdWVzdBoiLm1hbGFjaGkuaW50ZXJuYWwudjEuRHJhaW5SZXNwb25zZRJOCgVGZW5jZRIhLm1hbGFjaGkuaW50ZXJuYWwudjEuRmVuY2VSZXF1ZXN0GiIubWFsYWNoaS5pbnRlcm5hbC52MS5GZW5jZVJlc3BvbnNlElEKBkV4dGVuZBIiLm1hbGFjaGkuaW50ZXJuYWwudjEuRXh0ZW5kUmVxdWVzdBojLm1hbGFjaGkuaW50ZXJuYWwudjEuRXh0ZW5kUmVzcG9uc2USSwoEU2VhbBIgLm1hbGFjaGkuaW50ZXJuYWwudjEuU2VhbFJlcXVlc3QaIS5tYWxhY2hpLmludGVybmFsLnYxLlNlYWxSZXNwb25zZRJLCgREcm9wEiAubWFsYWNoaS5pbnRlcm5hbC52MS5Ecm9wUmVxdWVzdBohLm1hbGFjaGkuaW50ZXJuYWwudjEuRHJvcFJlc3BvbnNlEksKBFJlYWQSIC5tYWxhY2hpLmludGVybmFsLnYxLlJlYWRSZXF1ZXN0GiEubWFsYWNoaS5pbnRlcm5hbC52MS5SZWFkUmVzcG9uc2USSwoEVGFpbBIgLm1hbGFjaGkuaW50ZXJuYWwudjEuVGFpbFJlcXVlc3QaIS5tYWxhY2hpLmludGVybmFsLnYxLlRhaWxSZXNwb25zZRJXCghPZmZzZXRBdBIkLm1hbGFjaGkuaW50ZXJuYWwudjEuT2Zmc2V0QXRSZXF1ZXN0GiUubWFsYWNoaS5pbnRlcm5hbC52MS5PZmZzZXRBdFJlc3BvbnNlEksKBENvcHkSIC5tYWxhY2hpLmludGVybmFsLnYxLkNvcHlSZXF1ZXN0GiEubWFsYWNoaS5pbnRlcm5hbC52MS5Db3B5UmVzcG9uc2USVAoHUmVhZFJhdxIjLm1hbGFjaGkuaW50ZXJuYWwudjEuUmVhZFJhd1JlcXVlc3QaJC5tYWxhY2hpLmludGVybmFsLnYxLlJlYWRSYXdSZXNwb25zZRJRCgZQcmVmaXgSIi5tYWxhY2hpLmludGVybmFsLnYxLlByZWZpeFJlcXVlc3QaIy5tYWxhY2hpLmludGVybmFsLnYxLlByZWZpeFJlc3BvbnNlEloKCVNlZU9iamVjdBIlLm1hbGFjaGkuaW50ZXJuYWwudjEuU2VlT2JqZWN0UmVxdWVzdBomLm1hbGFjaGkuaW50ZXJuYWwudjEuU2VlT2JqZWN0UmVzcG9uc2USYAoLQ2xlYXJGYWlsZWQSJy5tYWxhY2hpLmludGVybmFsLnYxLkNsZWFyRmFpbGVkUmVxdWVzdBooLm1hbGFjaGkuaW50ZXJuYWwudjEuQ2xlYXJGYWlsZWRSZXNwb25zZUI/Wj1naXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS9pbnRyYS92MTtpbnRyYXYxYgZwcm90bzM", [file_malachi_internal_v1_metadata]);
 
 /**
- * Why something was refused. The detail of every error between brokers.
+ * The detail of every error between brokers.
  *
  * @generated from message malachi.internal.v1.PeerError
  */
@@ -31,7 +31,7 @@ export type PeerError = Message<"malachi.internal.v1.PeerError"> & {
   text: string;
 
   /**
-   * It may have been done all the same.
+   * The call may have taken effect despite the error.
    *
    * @generated from field: bool outcome_unknown = 3;
    */
@@ -60,7 +60,7 @@ export type ShipRequest = Message<"malachi.internal.v1.ShipRequest"> & {
   boot: bigint;
 
   /**
-   * Rises by one per request of this boot to this follower. 0: in no order, as a catch-up.
+   * Sequence number per boot and follower. 0 means unordered, as for catch-up.
    *
    * @generated from field: uint64 number = 3;
    */
@@ -89,7 +89,8 @@ export type SegmentAppend = Message<"malachi.internal.v1.SegmentAppend"> & {
   segment?: SegmentKey | undefined;
 
   /**
-   * Offset of the first batch. Without batches: a question whether the replica still follows.
+   * Offset of the first batch. An append without batches checks that the replica is still
+   * following.
    *
    * @generated from field: uint64 first = 2;
    */
@@ -139,7 +140,7 @@ export type SegmentAnswer = Message<"malachi.internal.v1.SegmentAnswer"> & {
   refusal: Refusal;
 
   /**
-   * With OK, GAP and BUSY only: a fenced or sealed replica tells no primary its end.
+   * Set only with OK, GAP and BUSY. A fenced or sealed replica never reports its end to a primary.
    *
    * @generated from field: uint64 end = 2;
    */
@@ -254,7 +255,7 @@ export type ForwardAnswer = Message<"malachi.internal.v1.ForwardAnswer"> & {
   appendTime: bigint;
 
   /**
-   * It was in the log before.
+   * The batch was already stored.
    *
    * @generated from field: bool duplicate = 5;
    */
@@ -288,7 +289,7 @@ export type OpenReplicaRequest = Message<"malachi.internal.v1.OpenReplicaRequest
   quorum: number;
 
   /**
-   * Of the primary, as recorded.
+   * The primary's boot number in the metadata.
    *
    * @generated from field: uint64 boot = 4;
    */
@@ -337,7 +338,7 @@ export const AskRequestSchema: GenMessage<AskRequest> = /*@__PURE__*/
  */
 export type AskResponse = Message<"malachi.internal.v1.AskResponse"> & {
   /**
-   * This broker is the segment's primary under its recorded boot, and its quorum answers.
+   * The broker is the segment's primary in the recorded boot, and can reach a quorum.
    *
    * @generated from field: bool serving = 1;
    */
@@ -396,7 +397,7 @@ export type FenceRequest = Message<"malachi.internal.v1.FenceRequest"> & {
   segment?: SegmentKey | undefined;
 
   /**
-   * For a replica that was never opened here: it is fenced as a stub.
+   * Used to create an empty, fenced replica if the segment was never opened on this broker.
    *
    * @generated from field: bytes header = 2;
    */
@@ -571,7 +572,7 @@ export type ReadRequest = Message<"malachi.internal.v1.ReadRequest"> & {
   segment?: SegmentKey | undefined;
 
   /**
-   * Only what is committed, and only from the primary.
+   * Read committed records from the primary.
    *
    * @generated from field: bool open = 2;
    */
@@ -593,7 +594,7 @@ export type ReadRequest = Message<"malachi.internal.v1.ReadRequest"> & {
   maxBytes: number;
 
   /**
-   * What a pass reads from a fenced copy, beyond any commit.
+   * Read a fenced replica, including uncommitted records, for the seal protocol.
    *
    * @generated from field: bool fenced = 6;
    */
@@ -617,7 +618,7 @@ export type ReadResponse = Message<"malachi.internal.v1.ReadResponse"> & {
   batches: Uint8Array[];
 
   /**
-   * open: what is committed.
+   * The committed end, if open was set.
    *
    * @generated from field: uint64 end = 2;
    */
@@ -651,7 +652,7 @@ export type TailRequest = Message<"malachi.internal.v1.TailRequest"> & {
   waitMs: number;
 
   /**
-   * Answer only after a quorum of the set has answered a question that began after this one.
+   * Respond only after contacting a quorum, in a round that started after this request.
    *
    * @generated from field: bool contact = 4;
    */
@@ -814,7 +815,7 @@ export type ReadRawResponse = Message<"malachi.internal.v1.ReadRawResponse"> & {
   data: Uint8Array;
 
   /**
-   * Of the header and all batches.
+   * Size of the header and all batches.
    *
    * @generated from field: int64 total = 2;
    */
@@ -838,7 +839,7 @@ export type PrefixRequest = Message<"malachi.internal.v1.PrefixRequest"> & {
   segment?: SegmentKey | undefined;
 
   /**
-   * Batches that go beyond it are not counted.
+   * Batches that end past this offset are ignored.
    *
    * @generated from field: uint64 limit = 2;
    */
@@ -857,7 +858,7 @@ export const PrefixRequestSchema: GenMessage<PrefixRequest> = /*@__PURE__*/
  */
 export type PrefixResponse = Message<"malachi.internal.v1.PrefixResponse"> & {
   /**
-   * There is a copy whose header verifies. What follows is of its batches up to end.
+   * A replica with an intact header exists. The other fields describe its batches up to end.
    *
    * @generated from field: bool found = 1;
    */
@@ -879,7 +880,7 @@ export type PrefixResponse = Message<"malachi.internal.v1.PrefixResponse"> & {
   digest: bigint;
 
   /**
-   * Why it ends there, if not at the limit.
+   * Why the prefix ends before the limit.
    *
    * @generated from field: string fault = 5;
    */
@@ -903,14 +904,14 @@ export type SeeObjectRequest = Message<"malachi.internal.v1.SeeObjectRequest"> &
   segment?: SegmentKey | undefined;
 
   /**
-   * Of the object that is asked for.
+   * The upload attempt of the object.
    *
    * @generated from field: uint32 attempt = 2;
    */
   attempt: number;
 
   /**
-   * If it is missing here, too, the broker is to have it uploaded anew from its copy.
+   * If this broker cannot find the object either, upload it again from the local copy.
    *
    * @generated from field: bool replace = 3;
    */
@@ -1109,14 +1110,14 @@ export const RefusalSchema: GenEnum<Refusal> = /*@__PURE__*/
   enumDesc(file_malachi_internal_v1_replica, 0);
 
 /**
- * Broker to broker: the replicas of segments. Every call names brokers, boots and segments by their recorded ids; who is asked answers from
- * its own disk and memory and never forwards.
+ * ReplicaService operates on segment replicas between brokers. The callee responds from its own
+ * disk and memory, and never forwards a call.
  *
  * @generated from service malachi.internal.v1.ReplicaService
  */
 export const ReplicaService: GenService<{
   /**
-   * Ship carries appends of a primary to a follower, of many segments at once, in the order of number.
+   * Ship replicates appends to many segments from a primary to a follower, in the order of number.
    *
    * @generated from rpc malachi.internal.v1.ReplicaService.Ship
    */
@@ -1136,6 +1137,8 @@ export const ReplicaService: GenService<{
     output: typeof ForwardResponseSchema;
   },
   /**
+   * OpenReplica creates the broker's replica of a new segment.
+   *
    * @generated from rpc malachi.internal.v1.ReplicaService.OpenReplica
    */
   openReplica: {
@@ -1144,6 +1147,8 @@ export const ReplicaService: GenService<{
     output: typeof OpenReplicaResponseSchema;
   },
   /**
+   * Ask reports whether the broker is serving the segment as its primary.
+   *
    * @generated from rpc malachi.internal.v1.ReplicaService.Ask
    */
   ask: {
@@ -1152,6 +1157,8 @@ export const ReplicaService: GenService<{
     output: typeof AskResponseSchema;
   },
   /**
+   * Drain makes the primary stop accepting appends and finish those in flight.
+   *
    * @generated from rpc malachi.internal.v1.ReplicaService.Drain
    */
   drain: {
@@ -1160,6 +1167,8 @@ export const ReplicaService: GenService<{
     output: typeof DrainResponseSchema;
   },
   /**
+   * Fence durably stops appends to the replica and returns its end.
+   *
    * @generated from rpc malachi.internal.v1.ReplicaService.Fence
    */
   fence: {
@@ -1168,7 +1177,7 @@ export const ReplicaService: GenService<{
     output: typeof FenceResponseSchema;
   },
   /**
-   * Extend makes a fenced replica read what it lacks from the holder, up to an end.
+   * Extend makes a fenced replica copy missing records from the holder, up to an end.
    *
    * @generated from rpc malachi.internal.v1.ReplicaService.Extend
    */
@@ -1178,6 +1187,8 @@ export const ReplicaService: GenService<{
     output: typeof ExtendResponseSchema;
   },
   /**
+   * Seal finalizes the replica at the recorded end and digest.
+   *
    * @generated from rpc malachi.internal.v1.ReplicaService.Seal
    */
   seal: {
@@ -1186,6 +1197,8 @@ export const ReplicaService: GenService<{
     output: typeof SealResponseSchema;
   },
   /**
+   * Drop deletes the replica.
+   *
    * @generated from rpc malachi.internal.v1.ReplicaService.Drop
    */
   drop: {
@@ -1194,7 +1207,8 @@ export const ReplicaService: GenService<{
     output: typeof DropResponseSchema;
   },
   /**
-   * Read returns whole verified batches: of an open segment below what is committed at its primary, of another from this copy.
+   * Read returns whole, verified batches. For an open segment, the primary returns only committed
+   * batches.
    *
    * @generated from rpc malachi.internal.v1.ReplicaService.Read
    */
@@ -1204,7 +1218,7 @@ export const ReplicaService: GenService<{
     output: typeof ReadResponseSchema;
   },
   /**
-   * Tail waits until more than an end is committed, or the segment is served here no more.
+   * Tail waits until the committed end passes an offset, or the broker stops serving the segment.
    *
    * @generated from rpc malachi.internal.v1.ReplicaService.Tail
    */
@@ -1214,6 +1228,8 @@ export const ReplicaService: GenService<{
     output: typeof TailResponseSchema;
   },
   /**
+   * OffsetAt returns the first offset appended at or after a time.
+   *
    * @generated from rpc malachi.internal.v1.ReplicaService.OffsetAt
    */
   offsetAt: {
@@ -1222,7 +1238,7 @@ export const ReplicaService: GenService<{
     output: typeof OffsetAtResponseSchema;
   },
   /**
-   * Copy says what this broker holds of a segment.
+   * Copy returns the state of the broker's replica.
    *
    * @generated from rpc malachi.internal.v1.ReplicaService.Copy
    */
@@ -1232,7 +1248,8 @@ export const ReplicaService: GenService<{
     output: typeof CopyResponseSchema;
   },
   /**
-   * ReadRaw returns bytes of a sealed copy, its header and batches, unverified: whoever copies them proves the whole.
+   * ReadRaw returns unverified bytes of a sealed replica's header and batches. The caller verifies
+   * the complete segment.
    *
    * @generated from rpc malachi.internal.v1.ReplicaService.ReadRaw
    */
@@ -1242,7 +1259,7 @@ export const ReplicaService: GenService<{
     output: typeof ReadRawResponseSchema;
   },
   /**
-   * Prefix reads this broker's copy from the front as far as it verifies.
+   * Prefix returns the longest intact prefix of the broker's replica.
    *
    * @generated from rpc malachi.internal.v1.ReplicaService.Prefix
    */
@@ -1252,7 +1269,7 @@ export const ReplicaService: GenService<{
     output: typeof PrefixResponseSchema;
   },
   /**
-   * SeeObject says whether this broker sees the object of a segment in its bucket.
+   * SeeObject reports whether the broker can find the segment's object in the bucket.
    *
    * @generated from rpc malachi.internal.v1.ReplicaService.SeeObject
    */
@@ -1262,7 +1279,7 @@ export const ReplicaService: GenService<{
     output: typeof SeeObjectResponseSchema;
   },
   /**
-   * ClearFailed has a broker whose storage has failed recover anew.
+   * ClearFailed makes a broker with failed storage run recovery again.
    *
    * @generated from rpc malachi.internal.v1.ReplicaService.ClearFailed
    */

@@ -19,7 +19,7 @@ export const file_malachi_internal_v1_root: GenFile = /*@__PURE__*/
  */
 export type RootCommand = Message<"malachi.internal.v1.RootCommand"> & {
   /**
-   * The level that introduced this command. A replica of a lower level stops without applying it.
+   * The feature level that introduced this command. A replica that does not support it stops.
    *
    * @generated from field: uint32 level = 1;
    */
@@ -135,7 +135,7 @@ export const RootCommandSchema: GenMessage<RootCommand> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_root, 0);
 
 /**
- * The founding of the cluster: once, for ever.
+ * Bootstraps the cluster. It applies only once.
  *
  * @generated from message malachi.internal.v1.Found
  */
@@ -166,7 +166,7 @@ export type Found = Message<"malachi.internal.v1.Found"> & {
   nonce: Uint8Array;
 
   /**
-   * How many brokers the founding list names: what the first replication factor is derived from. 0 means 1.
+   * Number of founders, which determines the initial replication factor. 0 means 1.
    *
    * @generated from field: uint32 brokers = 6;
    */
@@ -187,7 +187,7 @@ export const FoundSchema: GenMessage<Found> = /*@__PURE__*/
  */
 export type PauseTiering = Message<"malachi.internal.v1.PauseTiering"> & {
   /**
-   * The number of changes that the caller saw: a compare-and-set.
+   * Expected tiering version, for compare-and-set.
    *
    * @generated from field: uint64 expect_version = 1;
    */
@@ -207,7 +207,7 @@ export const PauseTieringSchema: GenMessage<PauseTiering> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_root, 2);
 
 /**
- * A claim of this cluster on its names in a bucket, recorded before it is written there.
+ * Records the cluster's claim on its prefix in a bucket, before the claim is written there.
  *
  * @generated from message malachi.internal.v1.ClaimBucket
  */
@@ -218,21 +218,21 @@ export type ClaimBucket = Message<"malachi.internal.v1.ClaimBucket"> & {
   url: string;
 
   /**
-   * The claim on record that the caller saw: a compare-and-set. Missing: none.
+   * Expected claim, for compare-and-set; unset if there is none.
    *
    * @generated from field: malachi.internal.v1.BucketClaim last = 2;
    */
   last?: BucketClaim | undefined;
 
   /**
-   * Missing with same_as.
+   * The new claim; unset with same_as.
    *
    * @generated from field: malachi.internal.v1.BucketClaim next = 3;
    */
   next?: BucketClaim | undefined;
 
   /**
-   * The URL of the same bucket in other words: its claims are those of this one.
+   * Another URL of the same bucket, whose claims apply to this one.
    *
    * @generated from field: string same_as = 4;
    */
@@ -261,7 +261,7 @@ export type BucketClaim = Message<"malachi.internal.v1.BucketClaim"> & {
   token: Uint8Array;
 
   /**
-   * Made against another copy's claim, and not known yet to have been written in time.
+   * The claim contests a clone's claim, and is not yet known to have been written in time.
    *
    * @generated from field: bool objection = 3;
    */
@@ -276,7 +276,7 @@ export const BucketClaimSchema: GenMessage<BucketClaim> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_root, 4);
 
 /**
- * The URL of a bucket means another place from here on. Only while tiering is paused.
+ * Redirects a bucket URL to a new location. Tiering must be paused.
  *
  * @generated from message malachi.internal.v1.MoveBucket
  */
@@ -292,14 +292,14 @@ export type MoveBucket = Message<"malachi.internal.v1.MoveBucket"> & {
   to: string;
 
   /**
-   * The number of changes of the pause and of places that the caller saw: a compare-and-set.
+   * Expected tiering version, for compare-and-set.
    *
    * @generated from field: uint64 expect_version = 3;
    */
   expectVersion: bigint;
 
   /**
-   * The claim on record for the new place stands, not that of the old one.
+   * Keep the new location's claim instead of carrying over the old one.
    *
    * @generated from field: bool keep_claim = 4;
    */
@@ -323,28 +323,28 @@ export type BucketRecord = Message<"malachi.internal.v1.BucketRecord"> & {
   url: string;
 
   /**
-   * Missing: there is none.
+   * Unset if the bucket is unclaimed.
    *
    * @generated from field: malachi.internal.v1.BucketClaim claim = 2;
    */
   claim?: BucketClaim | undefined;
 
   /**
-   * Where it lies now; empty: where the URL says.
+   * The new URL, if the bucket has moved.
    *
    * @generated from field: string moved_to = 3;
    */
   movedTo: string;
 
   /**
-   * How often another one was moved here.
+   * Number of moves to this URL.
    *
    * @generated from field: uint32 moves = 4;
    */
   moves: number;
 
   /**
-   * The URL of the same bucket in other words, which has the claim.
+   * Another URL of the same bucket, which holds the claim.
    *
    * @generated from field: string same_as = 5;
    */
@@ -359,7 +359,7 @@ export const BucketRecordSchema: GenMessage<BucketRecord> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_root, 6);
 
 /**
- * A vnode's group has taken its first command: from here on its replicas are never made anew from nothing.
+ * Records that a shard has applied its first command, so that it is never bootstrapped again.
  *
  * @generated from message malachi.internal.v1.ConfirmVnode
  */
@@ -507,7 +507,7 @@ export const SetLevelSchema: GenMessage<SetLevel> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_root, 11);
 
 /**
- * Lets a broker into the cluster, before it has registered. One that is known already changes nothing.
+ * Admits a broker before it registers. It has no effect for a known broker.
  *
  * @generated from message malachi.internal.v1.AdmitBroker
  */
@@ -564,7 +564,7 @@ export type SetBrokerState = Message<"malachi.internal.v1.SetBrokerState"> & {
   id: bigint;
 
   /**
-   * The state version that the caller saw: a compare-and-set.
+   * Expected state version, for compare-and-set.
    *
    * @generated from field: uint64 expect_version = 2;
    */
@@ -589,7 +589,7 @@ export const SetBrokerStateSchema: GenMessage<SetBrokerState> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_root, 13);
 
 /**
- * A decommissioning broker leaves for good: its id is never taken again.
+ * Permanently removes a decommissioning broker. Its ID is never reused.
  *
  * @generated from message malachi.internal.v1.RemoveBroker
  */
@@ -608,7 +608,7 @@ export const RemoveBrokerSchema: GenMessage<RemoveBroker> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_root, 14);
 
 /**
- * Brokers whose disks are lost for good, as an operator has said, leave at once, with whatever only they held.
+ * Immediately removes brokers that an operator declared lost, with any data that only they held.
  *
  * @generated from message malachi.internal.v1.GiveUpBrokers
  */
@@ -629,7 +629,8 @@ export const GiveUpBrokersSchema: GenMessage<GiveUpBrokers> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_root, 15);
 
 /**
- * Every replica of the broker, of this generation, has answered a linearizable read under this boot: it has caught up and may vote.
+ * Records that all of the broker's Raft replicas of this generation have served a linearizable read
+ * in this boot, so it can become a voter.
  *
  * @generated from message malachi.internal.v1.BrokerReady
  */
@@ -658,7 +659,7 @@ export const BrokerReadySchema: GenMessage<BrokerReady> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_root, 16);
 
 /**
- * The broker was away for too long: its Raft replicas give way to others, and when it comes back it joins with new ones.
+ * Retires the Raft replicas of a broker that was offline too long. It rejoins with new ones.
  *
  * @generated from message malachi.internal.v1.RetireReplicas
  */
@@ -669,7 +670,7 @@ export type RetireReplicas = Message<"malachi.internal.v1.RetireReplicas"> & {
   id: bigint;
 
   /**
-   * The generation of its replicas that the caller saw: a compare-and-set.
+   * Expected replica generation, for compare-and-set.
    *
    * @generated from field: uint32 expect_generation = 2;
    */
@@ -684,8 +685,7 @@ export const RetireReplicasSchema: GenMessage<RetireReplicas> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_root, 17);
 
 /**
- * Changes what is set of a policy, if the policies are at the expected version. Also how a snapshot writes a policy: as the change that makes it
- * from nothing.
+ * Creates or changes a policy. Snapshots also store each policy as the update that creates it.
  *
  * @generated from message malachi.internal.v1.UpdatePolicy
  */
@@ -696,7 +696,7 @@ export type UpdatePolicy = Message<"malachi.internal.v1.UpdatePolicy"> & {
   nonce: Uint8Array;
 
   /**
-   * That of all policies together: it rises with every change of any.
+   * Expected version of the whole policy set, which increases with every change to any policy.
    *
    * @generated from field: uint64 expect_version = 2;
    */
@@ -752,14 +752,14 @@ export type UpdatePolicy = Message<"malachi.internal.v1.UpdatePolicy"> & {
   name: string;
 
   /**
-   * There must be none of this name; else there must be one.
+   * If true, the policy must not exist. Otherwise it must exist.
    *
    * @generated from field: bool create = 12;
    */
   create: boolean;
 
   /**
-   * Names of settings that are inherited from here on.
+   * Names of settings to reset to their inherited values.
    *
    * @generated from field: repeated string unset = 13;
    */
@@ -840,7 +840,7 @@ export const UpdatePolicySchema: GenMessage<UpdatePolicy> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_root, 18);
 
 /**
- * A bound that is set: off, or at a value, which may be 0. Bytes, nanoseconds or records.
+ * A limit: off, or a value in bytes, nanoseconds or records, which may be 0.
  *
  * @generated from message malachi.internal.v1.PolicyBound
  */
@@ -902,7 +902,7 @@ export type PolicyRecord = Message<"malachi.internal.v1.PolicyRecord"> & {
   name: string;
 
   /**
-   * Of all policies together, when this one was last changed.
+   * Version of the policy set when this policy last changed.
    *
    * @generated from field: uint64 version = 2;
    */
@@ -963,7 +963,7 @@ export type VnodeRecord = Message<"malachi.internal.v1.VnodeRecord"> & {
   arcs: HashArc[];
 
   /**
-   * The broker that the group was started on. Who is a member now, the group itself knows.
+   * The broker that bootstrapped the shard. The Raft group itself tracks its current members.
    *
    * @generated from field: repeated fixed64 members = 3;
    */
@@ -1022,7 +1022,7 @@ export type BrokerRecord = Message<"malachi.internal.v1.BrokerRecord"> & {
   state: BrokerState;
 
   /**
-   * Rises with every change of the state.
+   * Increases with every change of state.
    *
    * @generated from field: uint64 state_version = 8;
    */
@@ -1076,7 +1076,7 @@ export const BrokerRecordSchema: GenMessage<BrokerRecord> = /*@__PURE__*/
  */
 export type RootSnapshot = Message<"malachi.internal.v1.RootSnapshot"> & {
   /**
-   * The level that introduced the newest thing in here.
+   * The highest feature level that the snapshot needs.
    *
    * @generated from field: uint32 level = 1;
    */
@@ -1103,42 +1103,42 @@ export type RootSnapshot = Message<"malachi.internal.v1.RootSnapshot"> & {
   ringVersion: bigint;
 
   /**
-   * By id.
+   * Sorted by ID.
    *
    * @generated from field: repeated malachi.internal.v1.VnodeRecord vnodes = 6;
    */
   vnodes: VnodeRecord[];
 
   /**
-   * By id.
+   * Sorted by ID.
    *
    * @generated from field: repeated malachi.internal.v1.BrokerRecord brokers = 7;
    */
   brokers: BrokerRecord[];
 
   /**
-   * Sorted: ids that are never taken again.
+   * Sorted IDs of removed brokers, which are never reused.
    *
    * @generated from field: repeated fixed64 removed = 8;
    */
   removed: bigint[];
 
   /**
-   * By name. Missing while they are what a founding by one broker makes.
+   * Sorted by name. Omitted while the policies equal those of a single-broker bootstrap.
    *
    * @generated from field: repeated malachi.internal.v1.PolicyRecord policies = 10;
    */
   policies: PolicyRecord[];
 
   /**
-   * Rises with every change of any policy.
+   * Increases with every change to any policy.
    *
    * @generated from field: uint64 policy_version = 11;
    */
   policyVersion: bigint;
 
   /**
-   * Of the newest changes of policies, oldest first.
+   * Nonces of recent policy changes, oldest first.
    *
    * @generated from field: repeated bytes policy_nonces = 12;
    */
@@ -1150,21 +1150,21 @@ export type RootSnapshot = Message<"malachi.internal.v1.RootSnapshot"> & {
   tieringPaused: boolean;
 
   /**
-   * How often that, or where a bucket lies, was changed.
+   * Increases with every pause, resume and bucket move.
    *
    * @generated from field: uint64 tiering_version = 14;
    */
   tieringVersion: bigint;
 
   /**
-   * By URL.
+   * Sorted by URL.
    *
    * @generated from field: repeated malachi.internal.v1.BucketRecord buckets = 15;
    */
   buckets: BucketRecord[];
 
   /**
-   * Sorted: those of removed whose disks were given up.
+   * Sorted IDs of the removed brokers that were declared lost.
    *
    * @generated from field: repeated fixed64 given_up = 16;
    */

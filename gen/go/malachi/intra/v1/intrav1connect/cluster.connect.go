@@ -59,11 +59,11 @@ var (
 
 // ClusterServiceClient is a client for the malachi.internal.v1.ClusterService service.
 type ClusterServiceClient interface {
-	// Hello asks who listens here. It changes nothing and is answered by a broker of no cluster too.
+	// Hello returns the broker's identity and state. Uninitialized brokers respond too.
 	Hello(context.Context, *v1.HelloRequest) (*v1.HelloResponse, error)
-	// Join asks a member to admit a new broker. Asking again is harmless.
+	// Join asks a member to admit a broker. It is idempotent.
 	Join(context.Context, *v1.JoinRequest) (*v1.JoinResponse, error)
-	// Init orders a broker of no cluster to found one. Answered with the cluster's id once it is founded.
+	// Init bootstraps a cluster on an uninitialized broker and returns its ID.
 	Init(context.Context, *v1.InitRequest) (*v1.InitResponse, error)
 }
 
@@ -75,11 +75,11 @@ func NewClusterServiceClient(client *connect.Client) ClusterServiceClient {
 
 // ClusterServiceHandler is an implementation of the malachi.internal.v1.ClusterService service.
 type ClusterServiceHandler interface {
-	// Hello asks who listens here. It changes nothing and is answered by a broker of no cluster too.
+	// Hello returns the broker's identity and state. Uninitialized brokers respond too.
 	Hello(context.Context, *v1.HelloRequest) (*v1.HelloResponse, error)
-	// Join asks a member to admit a new broker. Asking again is harmless.
+	// Join asks a member to admit a broker. It is idempotent.
 	Join(context.Context, *v1.JoinRequest) (*v1.JoinResponse, error)
-	// Init orders a broker of no cluster to found one. Answered with the cluster's id once it is founded.
+	// Init bootstraps a cluster on an uninitialized broker and returns its ID.
 	Init(context.Context, *v1.InitRequest) (*v1.InitResponse, error)
 }
 

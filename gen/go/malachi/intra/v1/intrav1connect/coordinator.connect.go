@@ -79,13 +79,14 @@ var (
 
 // CoordinatorServiceClient is a client for the malachi.internal.v1.CoordinatorService service.
 type CoordinatorServiceClient interface {
-	// EnsureHead opens the segment that a range needs, and closes one that can't be served any more.
+	// EnsureHead gives a range a writable open segment, sealing an unusable one first.
 	EnsureHead(context.Context, *v1.EnsureHeadRequest) (*v1.EnsureHeadResponse, error)
-	// RequestPass asks for a pass over an open segment: by its primary (size, age, want of quorum), or by whoever could not reach it.
+	// RequestPass starts the seal protocol for an open segment. The primary calls it for size, age or
+	// a lost quorum; other brokers call it if the primary is unreachable.
 	RequestPass(context.Context, *v1.RequestPassRequest) (*v1.RequestPassResponse, error)
-	// Blocked lists what ranges wait for.
+	// Blocked lists the blocked ranges, with the cause.
 	Blocked(context.Context, *v1.BlockedRequest) (*v1.BlockedResponse, error)
-	// Resolve gives up what no copy of a segment holds, or says what could be given up.
+	// Resolve reports the unrecoverable records of a segment, or declares them lost.
 	Resolve(context.Context, *v1.ResolveRequest) (*v1.ResolveResponse, error)
 	// ReplaceRanges splits one range, or merges two halves.
 	ReplaceRanges(context.Context, *v1.ReplaceRangesRequest) (*v1.ReplaceRangesResponse, error)
@@ -100,13 +101,14 @@ func NewCoordinatorServiceClient(client *connect.Client) CoordinatorServiceClien
 // CoordinatorServiceHandler is an implementation of the malachi.internal.v1.CoordinatorService
 // service.
 type CoordinatorServiceHandler interface {
-	// EnsureHead opens the segment that a range needs, and closes one that can't be served any more.
+	// EnsureHead gives a range a writable open segment, sealing an unusable one first.
 	EnsureHead(context.Context, *v1.EnsureHeadRequest) (*v1.EnsureHeadResponse, error)
-	// RequestPass asks for a pass over an open segment: by its primary (size, age, want of quorum), or by whoever could not reach it.
+	// RequestPass starts the seal protocol for an open segment. The primary calls it for size, age or
+	// a lost quorum; other brokers call it if the primary is unreachable.
 	RequestPass(context.Context, *v1.RequestPassRequest) (*v1.RequestPassResponse, error)
-	// Blocked lists what ranges wait for.
+	// Blocked lists the blocked ranges, with the cause.
 	Blocked(context.Context, *v1.BlockedRequest) (*v1.BlockedResponse, error)
-	// Resolve gives up what no copy of a segment holds, or says what could be given up.
+	// Resolve reports the unrecoverable records of a segment, or declares them lost.
 	Resolve(context.Context, *v1.ResolveRequest) (*v1.ResolveResponse, error)
 	// ReplaceRanges splits one range, or merges two halves.
 	ReplaceRanges(context.Context, *v1.ReplaceRangesRequest) (*v1.ReplaceRangesResponse, error)

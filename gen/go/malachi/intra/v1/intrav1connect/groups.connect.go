@@ -51,10 +51,12 @@ var (
 
 // GroupServiceClient is a client for the malachi.internal.v1.GroupService service.
 type GroupServiceClient interface {
-	// Replica asks a broker for its replica of a group, before the group's leader relies on it. It is answered once the replica has everything that was
-	// committed before the question; an error says that it does not run, or that it can't tell.
+	// Replica checks a broker's replica before the leader relies on it. It returns once the replica
+	// has every entry committed before the call, and fails if the replica is not running or cannot
+	// confirm that.
 	Replica(context.Context, *v1.ReplicaRequest) (*v1.ReplicaResponse, error)
-	// Numbers asks under which numbers a broker takes part in the groups. One whose replica was taken out while it was away learns its next number so.
+	// Numbers returns a broker's replica number in each group. A broker that was removed from a group
+	// while offline learns its next number this way.
 	Numbers(context.Context, *v1.NumbersRequest) (*v1.NumbersResponse, error)
 }
 
@@ -66,10 +68,12 @@ func NewGroupServiceClient(client *connect.Client) GroupServiceClient {
 
 // GroupServiceHandler is an implementation of the malachi.internal.v1.GroupService service.
 type GroupServiceHandler interface {
-	// Replica asks a broker for its replica of a group, before the group's leader relies on it. It is answered once the replica has everything that was
-	// committed before the question; an error says that it does not run, or that it can't tell.
+	// Replica checks a broker's replica before the leader relies on it. It returns once the replica
+	// has every entry committed before the call, and fails if the replica is not running or cannot
+	// confirm that.
 	Replica(context.Context, *v1.ReplicaRequest) (*v1.ReplicaResponse, error)
-	// Numbers asks under which numbers a broker takes part in the groups. One whose replica was taken out while it was away learns its next number so.
+	// Numbers returns a broker's replica number in each group. A broker that was removed from a group
+	// while offline learns its next number this way.
 	Numbers(context.Context, *v1.NumbersRequest) (*v1.NumbersResponse, error)
 }
 

@@ -184,32 +184,41 @@ var (
 
 // ReplicaServiceClient is a client for the malachi.internal.v1.ReplicaService service.
 type ReplicaServiceClient interface {
-	// Ship carries appends of a primary to a follower, of many segments at once, in the order of number.
+	// Ship replicates appends to many segments from a primary to a follower, in the order of number.
 	Ship(context.Context, *v1.ShipRequest) (*v1.ShipResponse, error)
 	// Forward carries batches from a frontend to the primaries of their segments.
 	Forward(context.Context, *v1.ForwardRequest) (*v1.ForwardResponse, error)
+	// OpenReplica creates the broker's replica of a new segment.
 	OpenReplica(context.Context, *v1.OpenReplicaRequest) (*v1.OpenReplicaResponse, error)
+	// Ask reports whether the broker is serving the segment as its primary.
 	Ask(context.Context, *v1.AskRequest) (*v1.AskResponse, error)
+	// Drain makes the primary stop accepting appends and finish those in flight.
 	Drain(context.Context, *v1.DrainRequest) (*v1.DrainResponse, error)
+	// Fence durably stops appends to the replica and returns its end.
 	Fence(context.Context, *v1.FenceRequest) (*v1.FenceResponse, error)
-	// Extend makes a fenced replica read what it lacks from the holder, up to an end.
+	// Extend makes a fenced replica copy missing records from the holder, up to an end.
 	Extend(context.Context, *v1.ExtendRequest) (*v1.ExtendResponse, error)
+	// Seal finalizes the replica at the recorded end and digest.
 	Seal(context.Context, *v1.SealRequest) (*v1.SealResponse, error)
+	// Drop deletes the replica.
 	Drop(context.Context, *v1.DropRequest) (*v1.DropResponse, error)
-	// Read returns whole verified batches: of an open segment below what is committed at its primary, of another from this copy.
+	// Read returns whole, verified batches. For an open segment, the primary returns only committed
+	// batches.
 	Read(context.Context, *v1.ReadRequest) (*v1.ReadResponse, error)
-	// Tail waits until more than an end is committed, or the segment is served here no more.
+	// Tail waits until the committed end passes an offset, or the broker stops serving the segment.
 	Tail(context.Context, *v1.TailRequest) (*v1.TailResponse, error)
+	// OffsetAt returns the first offset appended at or after a time.
 	OffsetAt(context.Context, *v1.OffsetAtRequest) (*v1.OffsetAtResponse, error)
-	// Copy says what this broker holds of a segment.
+	// Copy returns the state of the broker's replica.
 	Copy(context.Context, *v1.CopyRequest) (*v1.CopyResponse, error)
-	// ReadRaw returns bytes of a sealed copy, its header and batches, unverified: whoever copies them proves the whole.
+	// ReadRaw returns unverified bytes of a sealed replica's header and batches. The caller verifies
+	// the complete segment.
 	ReadRaw(context.Context, *v1.ReadRawRequest) (*v1.ReadRawResponse, error)
-	// Prefix reads this broker's copy from the front as far as it verifies.
+	// Prefix returns the longest intact prefix of the broker's replica.
 	Prefix(context.Context, *v1.PrefixRequest) (*v1.PrefixResponse, error)
-	// SeeObject says whether this broker sees the object of a segment in its bucket.
+	// SeeObject reports whether the broker can find the segment's object in the bucket.
 	SeeObject(context.Context, *v1.SeeObjectRequest) (*v1.SeeObjectResponse, error)
-	// ClearFailed has a broker whose storage has failed recover anew.
+	// ClearFailed makes a broker with failed storage run recovery again.
 	ClearFailed(context.Context, *v1.ClearFailedRequest) (*v1.ClearFailedResponse, error)
 }
 
@@ -221,32 +230,41 @@ func NewReplicaServiceClient(client *connect.Client) ReplicaServiceClient {
 
 // ReplicaServiceHandler is an implementation of the malachi.internal.v1.ReplicaService service.
 type ReplicaServiceHandler interface {
-	// Ship carries appends of a primary to a follower, of many segments at once, in the order of number.
+	// Ship replicates appends to many segments from a primary to a follower, in the order of number.
 	Ship(context.Context, *v1.ShipRequest) (*v1.ShipResponse, error)
 	// Forward carries batches from a frontend to the primaries of their segments.
 	Forward(context.Context, *v1.ForwardRequest) (*v1.ForwardResponse, error)
+	// OpenReplica creates the broker's replica of a new segment.
 	OpenReplica(context.Context, *v1.OpenReplicaRequest) (*v1.OpenReplicaResponse, error)
+	// Ask reports whether the broker is serving the segment as its primary.
 	Ask(context.Context, *v1.AskRequest) (*v1.AskResponse, error)
+	// Drain makes the primary stop accepting appends and finish those in flight.
 	Drain(context.Context, *v1.DrainRequest) (*v1.DrainResponse, error)
+	// Fence durably stops appends to the replica and returns its end.
 	Fence(context.Context, *v1.FenceRequest) (*v1.FenceResponse, error)
-	// Extend makes a fenced replica read what it lacks from the holder, up to an end.
+	// Extend makes a fenced replica copy missing records from the holder, up to an end.
 	Extend(context.Context, *v1.ExtendRequest) (*v1.ExtendResponse, error)
+	// Seal finalizes the replica at the recorded end and digest.
 	Seal(context.Context, *v1.SealRequest) (*v1.SealResponse, error)
+	// Drop deletes the replica.
 	Drop(context.Context, *v1.DropRequest) (*v1.DropResponse, error)
-	// Read returns whole verified batches: of an open segment below what is committed at its primary, of another from this copy.
+	// Read returns whole, verified batches. For an open segment, the primary returns only committed
+	// batches.
 	Read(context.Context, *v1.ReadRequest) (*v1.ReadResponse, error)
-	// Tail waits until more than an end is committed, or the segment is served here no more.
+	// Tail waits until the committed end passes an offset, or the broker stops serving the segment.
 	Tail(context.Context, *v1.TailRequest) (*v1.TailResponse, error)
+	// OffsetAt returns the first offset appended at or after a time.
 	OffsetAt(context.Context, *v1.OffsetAtRequest) (*v1.OffsetAtResponse, error)
-	// Copy says what this broker holds of a segment.
+	// Copy returns the state of the broker's replica.
 	Copy(context.Context, *v1.CopyRequest) (*v1.CopyResponse, error)
-	// ReadRaw returns bytes of a sealed copy, its header and batches, unverified: whoever copies them proves the whole.
+	// ReadRaw returns unverified bytes of a sealed replica's header and batches. The caller verifies
+	// the complete segment.
 	ReadRaw(context.Context, *v1.ReadRawRequest) (*v1.ReadRawResponse, error)
-	// Prefix reads this broker's copy from the front as far as it verifies.
+	// Prefix returns the longest intact prefix of the broker's replica.
 	Prefix(context.Context, *v1.PrefixRequest) (*v1.PrefixResponse, error)
-	// SeeObject says whether this broker sees the object of a segment in its bucket.
+	// SeeObject reports whether the broker can find the segment's object in the bucket.
 	SeeObject(context.Context, *v1.SeeObjectRequest) (*v1.SeeObjectResponse, error)
-	// ClearFailed has a broker whose storage has failed recover anew.
+	// ClearFailed makes a broker with failed storage run recovery again.
 	ClearFailed(context.Context, *v1.ClearFailedRequest) (*v1.ClearFailedResponse, error)
 }
 
