@@ -278,22 +278,22 @@ func TestChartSettings(t *testing.T) {
 // TestChartRefuses: what can't work is told in one line, which names the value and, where that is not plain, what mends it.
 func TestChartRefuses(t *testing.T) {
 	for want, args := range map[string][]string{
-		"at '': additional properties 'replica' not allowed":            {"replica=3"},
-		"at '/config': additional properties 'log_levle' not allowed":   {"config.log_levle=info"},
-		"at '/replicas': got string, want integer":                      {"replicas=three"},
-		"at '/config/election_timeout': '5m' does not match pattern":    {"config.election_timeout=5m"},
-		"config.founders: the chart sets this itself":                   {"config.founders=a"},
-		"ports.ops 4040: ports.api has this port already: choose":       {"ports.ops=4040"},
-		"secrets.gossip: this is not the name of a Kubernetes secret":   {"secrets.gossip=c2VjcmV0IHNlY3JldCBzZWNyZXQ="},
-		"credentials never stand in a URL":                              {"config.bucket=s3://AKIA:hidden@logs"},
-		"secrets.tls: the brokers have no certificates: name a secret":  {"config.insecure=false"},
-		"secrets.gossip: the brokers have no gossip keys":               {"config.insecure=false", "secrets.tls=a"},
-		"want at least four files of 1GiB (config.journal_file_bytes)":  {"config.journal_file_bytes=1GiB"},
-		"config.attributes.zone: with zones: true":                      {"zones=true", "config.attributes.zone=a"},
-		"certManager.issuer b makes the certificates already":           {"secrets.tls=a", "certManager.issuer=b"},
-		"env.AWS_SECRET_ACCESS_KEY: whoever may look at pods":           {"env.AWS_SECRET_ACCESS_KEY=hidden"},
-		"at '': invalid propertyName 'MALACHI_DATA'":                    {"env.MALACHI_DATA=/srv"},
-		"config.broker_names: they are looked for in certificates, and": {"config.broker_names={a}"},
+		"at '': additional properties 'replica' not allowed":           {"replica=3"},
+		"at '/config': additional properties 'log_levle' not allowed":  {"config.log_levle=info"},
+		"at '/replicas': got string, want integer":                     {"replicas=three"},
+		"at '/config/election_timeout': '5m' does not match pattern":   {"config.election_timeout=5m"},
+		"config.founders: the chart sets this itself":                  {"config.founders=a"},
+		"ports.ops 4040: ports.api already uses this port: choose":     {"ports.ops=4040"},
+		"secrets.gossip: not a valid secret name":                      {"secrets.gossip=c2VjcmV0IHNlY3JldCBzZWNyZXQ="},
+		"URLs must not contain credentials":                            {"config.bucket=s3://AKIA:hidden@logs"},
+		"secrets.tls: the brokers have no certificates: set this":      {"config.insecure=false"},
+		"secrets.gossip: the brokers have no gossip keys":              {"config.insecure=false", "secrets.tls=a"},
+		"want at least four files of 1GiB (config.journal_file_bytes)": {"config.journal_file_bytes=1GiB"},
+		"config.attributes.zone: with zones: true":                     {"zones=true", "config.attributes.zone=a"},
+		"certManager.issuer b already provides the certificates":       {"secrets.tls=a", "certManager.issuer=b"},
+		"env.AWS_SECRET_ACCESS_KEY: the value would be visible":        {"env.AWS_SECRET_ACCESS_KEY=hidden"},
+		"at '': invalid propertyName 'MALACHI_DATA'":                   {"env.MALACHI_DATA=/srv"},
+		"config.broker_names: requires certificates":                   {"config.broker_names={a}"},
 	} {
 		words := []string{"--set", "config.insecure=true"}
 		for _, a := range args {

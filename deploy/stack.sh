@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
-# The same as deploy/compose without containers: three brokers, MinIO, an OpenTelemetry collector and, if there is one, Prometheus, as processes of this machine. `make stack` runs it until
-# Ctrl-C; with SMOKE=1 it tries out that they work together, and ends. The records stay in malachi-stack.
+# Runs the equivalent of deploy/compose as local processes: three brokers, MinIO, an OpenTelemetry
+# collector and, if installed, Prometheus. `make stack` runs until Ctrl-C; SMOKE=1 runs a smoke test
+# and exits. Data stays in malachi-stack.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 data=${DATA:-$PWD/malachi-stack} api=${API_PORT:-4040} s3=${S3_PORT:-7071} prometheus=${PROMETHEUS_PORT:-9090} otlp=${OTLP_PORT:-4318}
 export AWS_ACCESS_KEY_ID=malachi-dev AWS_SECRET_ACCESS_KEY=malachi-dev-secret MALACHI_SERVER=127.0.0.1:$api,127.0.0.1:$((api + 100)),127.0.0.1:$((api + 200))
 
 pids=()
-ended() { # the brokers first: they bring their last segments to the bucket
+ended() { # stop the brokers first, so that they can finish their uploads
   for pid in $(printf '%s\n' "${pids[@]}" | tac); do
     kill "$pid" 2>/dev/null && wait "$pid" || true
   done
@@ -15,12 +16,12 @@ ended() { # the brokers first: they bring their last segments to the bucket
 trap ended EXIT
 trap 'exit 0' INT TERM
 
-soon() { # repeat a command until it works
+soon() { # retry a command until it succeeds
   for _ in $(seq 300); do
     "$@" >/dev/null 2>&1 && return
     sleep 0.2
   done
-  echo "it does not work: $*; the logs are in $data" >&2
+  echo "timed out waiting for: $*; see the logs in $data" >&2
   exit 1
 }
 
@@ -54,7 +55,7 @@ pids+=($!)
 for i in 0 1 2; do soon curl -fs "http://127.0.0.1:$((api + 100 * i + 1))/readyz"; done
 ./bin/malachi cluster status
 if [ -z "${SMOKE:-}" ]; then
-  echo "The brokers are ready: export MALACHI_SERVER=$MALACHI_SERVER. Ctrl-C ends all."
+  echo "The brokers are ready: export MALACHI_SERVER=$MALACHI_SERVER. Press Ctrl-C to stop."
   wait "${pids[-1]}"
   exit
 fi

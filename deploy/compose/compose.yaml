@@ -1,8 +1,8 @@
-# Three brokers and an S3 server on one machine, to try a cluster with an object tier. See README.md beside this file.
+# Three brokers and an S3 server on one machine, for trying tiered storage. See README.md.
 #
-# The brokers speak without TLS (MALACHI_INSECURE): whoever reaches their network can do anything. It is a network of their own, and only the API and
-# the operations ports are published, on this machine's loopback. For more than one machine: tls_cert, tls_key, tls_ca and gossip_keys of
-# ../server.example.yaml, and no MALACHI_INSECURE.
+# The brokers run without TLS (MALACHI_INSECURE) on a private network. Only the API and operations
+# ports are published, on loopback. For several machines, remove MALACHI_INSECURE and set tls_cert,
+# tls_key, tls_ca and gossip_keys; see ../server.example.yaml.
 name: malachi
 
 x-broker: &broker
@@ -13,7 +13,7 @@ x-broker: &broker
   restart: unless-stopped
   stop_grace_period: 30s
   networks: [inner]
-  depends_on: # whichever server the profile starts; a bucket that comes later is found, too
+  depends_on: # the profile's S3 server; brokers retry until the bucket exists
     minio-bucket: {condition: service_completed_successfully, required: false}
     versitygw: {condition: service_started, required: false}
   healthcheck:
@@ -29,8 +29,8 @@ x-settings: &settings
   MALACHI_RAFT: 0.0.0.0:4043
   MALACHI_GOSSIP: 0.0.0.0:4044
   MALACHI_INSECURE: "true"
-  MALACHI_ALLOWED_HOSTS: broker1,broker2,broker3 # refuses web sites that point their own name at this machine
-  # The same lists on all three: one whose volume is lost joins the others again, and never founds a second cluster.
+  MALACHI_ALLOWED_HOSTS: broker1,broker2,broker3 # prevents DNS rebinding
+  # Use the same lists on all three, so that a wiped broker rejoins instead of bootstrapping.
   MALACHI_BOOTSTRAP_EXPECT: "3"
   MALACHI_FOUNDERS: broker1:4042,broker2:4042,broker3:4042
   MALACHI_JOIN: broker1:4042,broker2:4042,broker3:4042
@@ -56,7 +56,8 @@ services:
     ports: ["127.0.0.1:4240:4040", "127.0.0.1:4241:4041"]
     volumes: ["broker3:/data"]
 
-  # The S3 server: MinIO, or versitygw with COMPOSE_PROFILES=versitygw. Both are "s3" to the brokers, and neither is published.
+  # The S3 server: MinIO, or versitygw with COMPOSE_PROFILES=versitygw. Both have the host name
+  # "s3", and neither is published.
   minio:
     profiles: [minio]
     image: ${MINIO_IMAGE:-minio/minio:RELEASE.2025-09-07T16-13-09Z}
@@ -67,7 +68,7 @@ services:
       MINIO_ROOT_PASSWORD: ${S3_SECRET_KEY:?copy .env.example to .env and set it there}
     networks: {inner: {aliases: [s3]}}
     volumes: ["minio:/buckets"]
-  minio-bucket: # makes the bucket, which only the key above opens
+  minio-bucket: # creates the private bucket
     profiles: [minio]
     image: ${MINIO_IMAGE:-minio/minio:RELEASE.2025-09-07T16-13-09Z}
     depends_on: [minio]
@@ -88,15 +89,15 @@ services:
       ROOT_SECRET_KEY: ${S3_SECRET_KEY:?copy .env.example to .env and set it there}
     networks: {inner: {aliases: [s3]}}
     volumes: ["versitygw:/buckets"]
-  versitygw-bucket: # a bucket is a folder
+  versitygw-bucket: # a bucket is a directory
     profiles: [versitygw]
     image: *versitygw
     entrypoint: [mkdir, -p, /buckets/malachi]
     network_mode: none
     volumes: ["versitygw:/buckets"]
 
-  # What the brokers do, with COMPOSE_PROFILES=minio,obs: Grafana on port 3000 has the dashboards, Prometheus on 9090 the alerts. The collector prints traces and logs, if
-  # OTEL_EXPORTER_OTLP_ENDPOINT is http://collector:4318.
+  # Monitoring, with COMPOSE_PROFILES=minio,obs: Grafana on port 3000 and Prometheus on 9090. The
+  # collector prints traces and logs if OTEL_EXPORTER_OTLP_ENDPOINT is http://collector:4318.
   prometheus:
     profiles: [obs]
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.5.0}

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs after an installation and after an upgrade. It starts nothing, and restarts nothing: brokers are restarted one after the other.
+# Runs after an install or upgrade. It does not restart the broker, so that upgrades can roll.
 set -e
 if ! getent passwd malachi >/dev/null; then
 	useradd --system --user-group --home-dir /var/lib/malachi --no-create-home --shell /usr/sbin/nologin malachi

@@ -1,5 +1,5 @@
 #!/bin/sh
-# The data folder and the user stay: records are deleted by people only.
+# Keep the data directory and the user: removing a package must not delete records.
 set -e
 if [ -d /run/systemd/system ]; then
 	systemctl daemon-reload

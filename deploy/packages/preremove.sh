@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs before a removal, and before an upgrade, which leaves the broker alone: dpkg says "upgrade", rpm 1.
+# Runs before a removal or upgrade. An upgrade (dpkg: "upgrade", rpm: 1) leaves the broker running.
 set -e
 case "$1" in
 remove | 0)

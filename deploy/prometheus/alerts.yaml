@@ -1,4 +1,5 @@
-# Alerts for Prometheus. docs/alerts.md says how to load them, and what to do about each. A rate is taken over less time than its alert waits for: else a moment's trouble fires it when that is over.
+# Prometheus alerts; docs/alerts.md has the runbooks. Each rate window is shorter than the alert's
+# `for` duration, so that a brief spike does not fire the alert after it has ended.
 groups:
   - name: malachi
     rules:
@@ -7,14 +8,14 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} is down"
           runbook: docs/alerts.md#malachibrokerdown
       - alert: MalachiBrokerNotReady
         expr: malachi_ready_ratio == 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} runs and does not serve"
+          summary: "{{ $labels.instance }} is not ready"
           runbook: docs/alerts.md#malachibrokernotready
       - alert: MalachiStorageFailed
         expr: malachi_storage_failed_ratio == 1
@@ -28,35 +29,35 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} ranges take no records"
+          summary: "{{ $value }} ranges are not accepting writes"
           runbook: docs/alerts.md#malachirangesblocked
       - alert: MalachiNoLeader
         expr: malachi_metadata_leaderless > 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} metadata groups have no leader, as {{ $labels.instance }} sees it"
+          summary: "{{ $value }} metadata shards have no leader according to {{ $labels.instance }}"
           runbook: docs/alerts.md#malachinoleader
       - alert: MalachiWritesFail
         expr: sum(rate(malachi_produce_batches_total{outcome=~"NO_QUORUM|RANGE_BLOCKED|OVERLOADED|DISK_FULL|STORAGE_FAILED|UNAVAILABLE|INTERNAL"}[3m])) / sum(rate(malachi_produce_batches_total[3m])) > 0.01
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the batches are not written"
+          summary: "{{ $value | humanizePercentage }} of produced batches are failing"
           runbook: docs/alerts.md#malachiwritesfail
       - alert: MalachiCopiesMissing
         expr: sum(malachi_segments_short) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} segments have too few copies"
+          summary: "{{ $value }} segments are under-replicated"
           runbook: docs/alerts.md#malachicopiesmissing
       - alert: MalachiQuorumSlow
         expr: histogram_quantile(0.99, sum by (le) (rate(malachi_quorum_wait_seconds_bucket[5m]))) > 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "One batch of a hundred waits {{ $value | humanizeDuration }} for its quorum"
+          summary: "The p99 quorum latency is {{ $value | humanizeDuration }}"
           runbook: docs/alerts.md#malachiquorumslow
       - alert: MalachiDiskFull
         expr: malachi_disk_full_ratio == 1
@@ -70,28 +71,28 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} is full in {{ $value | humanizeDuration }}"
+          summary: "The disk of {{ $labels.instance }} will be full in {{ $value | humanizeDuration }}"
           runbook: docs/alerts.md#malachidiskfillssoon
       - alert: MalachiBucketBehind
         expr: max(malachi_tier_oldest_waiting_seconds) > 14400
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Records of {{ $value | humanizeDuration }} ago are in no bucket"
+          summary: "Uploads are {{ $value | humanizeDuration }} behind"
           runbook: docs/alerts.md#malachibucketbehind
       - alert: MalachiBucketFails
         expr: sum by (outcome) (rate(malachi_bucket_request_duration_seconds_count{outcome=~"denied|no_bucket|throttled|unavailable|corrupt"}[5m])) / ignoring (outcome) group_left sum(rate(malachi_bucket_request_duration_seconds_count[5m])) > 0.1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests to buckets end as {{ $labels.outcome }}"
+          summary: "{{ $value | humanizePercentage }} of bucket requests fail with {{ $labels.outcome }}"
           runbook: docs/alerts.md#malachibucketfails
       - alert: MalachiObjectsMissing
         expr: sum(malachi_tier_missing) > 0
         for: 1h
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} objects are not in their bucket"
+          summary: "{{ $value }} objects are missing from the bucket"
           runbook: docs/alerts.md#malachiobjectsmissing
       - alert: MalachiGroupBehind
         expr: max by (topic, group) (last_over_time(malachi_group_lag_seconds[5m])) > 3600
@@ -118,5 +119,5 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
+          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           runbook: docs/alerts.md#malachicertificateends

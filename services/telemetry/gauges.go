@@ -116,7 +116,7 @@ func flag(on bool) int64 {
 
 // ObserveReady registers the readiness gauge. Call it once, early, so that a broker that never becomes ready is visible.
 func (t *Telemetry) ObserveReady(ready func() bool) error {
-	_, err := t.provider.Meter(scope).Int64ObservableGauge("malachi.ready", metric.WithUnit("1"), metric.WithDescription("1 when the broker serves, as /readyz says."),
+	_, err := t.provider.Meter(scope).Int64ObservableGauge("malachi.ready", metric.WithUnit("1"), metric.WithDescription("1 if the broker is ready, as reported by /readyz."),
 		metric.WithInt64Callback(func(_ context.Context, o metric.Int64Observer) error {
 			o.Observe(flag(ready()))
 			return nil
@@ -128,29 +128,29 @@ func (t *Telemetry) ObserveReady(ready func() bool) error {
 func (t *Telemetry) Observe(g Gauges) error {
 	t.topics.name.Store(&g.TopicName)
 	s := &observed{meter: t.provider.Meter(scope)}
-	s.count("malachi.journal.groups", "{group}", "Groups of batches made durable together.", func(l *look) uint64 { return l.journal.Groups })
+	s.count("malachi.journal.groups", "{group}", "Group commits of the journal.", func(l *look) uint64 { return l.journal.Groups })
 	s.count("malachi.journal.entries", "{entry}", "Batches made durable.", func(l *look) uint64 { return l.journal.Entries })
 	s.count("malachi.journal.bytes", "By", "Bytes written to the journal, padding included.", func(l *look) uint64 { return l.journal.Bytes })
-	s.count("malachi.journal.barriers", "{barrier}", "Times that the journal waited for the disk to have everything.", func(l *look) uint64 { return l.journal.Barriers })
+	s.count("malachi.journal.barriers", "{barrier}", "Journal fsyncs or equivalent durable writes.", func(l *look) uint64 { return l.journal.Barriers })
 	s.show("malachi.journal.pending", "By", "Bytes journaled and not yet in segment files.", func(l *look) int64 { return max(l.journal.Pending, 0) })
 	s.show("malachi.journal.files_in_use", "{file}", "Journal files that a restart would replay.", func(l *look) int64 { return int64(l.journal.FilesInUse) })
-	s.show("malachi.storage.failed", "1", "1 after the first failed write or sync.", func(l *look) int64 { return flag(l.storageFailed) })
-	s.show("malachi.disk.full", "1", "1 while less than the reserve is free, or no room is left for the Raft log.", func(l *look) int64 { return flag(l.full) })
-	s.show("malachi.disk.free", "By", "Free bytes on the disk of the data folder.", func(l *look) int64 { return int64(l.free) })
-	s.show("malachi.disk.left", "s", "Time until only the reserve is free, if the disk goes on to fill as in the last hour; a year if it does not fill.", func(l *look) int64 { return int64(l.left / time.Second) })
-	s.show("malachi.segments.serving", "{segment}", "Open segments that this broker is the primary of.", func(l *look) int64 { return int64(l.serving) })
+	s.show("malachi.storage.failed", "1", "1 after a write or fsync has failed.", func(l *look) int64 { return flag(l.storageFailed) })
+	s.show("malachi.disk.full", "1", "1 while less than disk_reserve is free, or the Raft log has no space.", func(l *look) int64 { return flag(l.full) })
+	s.show("malachi.disk.free", "By", "Free space on the disk of the data directory.", func(l *look) int64 { return int64(l.free) })
+	s.show("malachi.disk.left", "s", "Time until only disk_reserve is free at the last hour's rate; one year if usage is not growing.", func(l *look) int64 { return int64(l.left / time.Second) })
+	s.show("malachi.segments.serving", "{segment}", "Open segments for which this broker is the primary.", func(l *look) int64 { return int64(l.serving) })
 	s.show("malachi.topics", "{topic}", "Topics that this broker coordinates.", func(l *look) int64 { return int64(l.topics) })
-	s.show("malachi.metadata.leaderless", "{group}", "Metadata groups without a leader, as this broker sees it: their topics cannot be used.", func(l *look) int64 { return int64(l.leaderless) })
-	s.show("malachi.segments.short", "{segment}", "Segments that have fewer copies than wanted, of topics that this broker coordinates.", func(l *look) int64 { return int64(l.short) })
-	s.show("malachi.segments.missing", "By", "Bytes of the copies that these are short of.", func(l *look) int64 { return l.missing })
-	s.show("malachi.ranges.blocked", "{range}", "Ranges that take no records now, of topics that this broker coordinates.", func(l *look) int64 { return int64(l.blocked) })
-	s.show("malachi.tier.oldest_waiting", "s", "Age of the oldest acknowledged byte that is in no bucket and should be.", func(l *look) int64 { return int64(l.tier.Oldest / time.Second) })
-	s.show("malachi.tier.waiting", "By", "Bytes of closed segments that are to go to a bucket.", func(l *look) int64 { return int64(l.tier.WaitingBytes) })
-	s.show("malachi.tier.stored", "By", "Bytes of all objects on record.", func(l *look) int64 { return int64(l.tier.StoredBytes) })
-	s.show("malachi.tier.missing", "{object}", "Objects that this broker did not find when it last looked for them.", func(l *look) int64 { return int64(l.tier.Missing) })
-	s.show("malachi.clock.trusted", "1", "1 while this broker's clock agrees with the others', so that retention may delete.", func(l *look) int64 { return flag(l.tier.Trusted) })
+	s.show("malachi.metadata.leaderless", "{group}", "Metadata Raft groups for which this broker knows no leader. Their topics are unavailable.", func(l *look) int64 { return int64(l.leaderless) })
+	s.show("malachi.segments.short", "{segment}", "Under-replicated segments of the topics that this broker coordinates.", func(l *look) int64 { return int64(l.short) })
+	s.show("malachi.segments.missing", "By", "Size of the missing replicas of under-replicated segments.", func(l *look) int64 { return l.missing })
+	s.show("malachi.ranges.blocked", "{range}", "Ranges that are not accepting writes, in the topics that this broker coordinates.", func(l *look) int64 { return int64(l.blocked) })
+	s.show("malachi.tier.oldest_waiting", "s", "Age of the oldest acknowledged record that is not yet uploaded.", func(l *look) int64 { return int64(l.tier.Oldest / time.Second) })
+	s.show("malachi.tier.waiting", "By", "Size of the sealed segments waiting for upload.", func(l *look) int64 { return int64(l.tier.WaitingBytes) })
+	s.show("malachi.tier.stored", "By", "Size of all uploaded segments, according to the metadata.", func(l *look) int64 { return int64(l.tier.StoredBytes) })
+	s.show("malachi.tier.missing", "{object}", "Objects that this broker's last check did not find in the bucket.", func(l *look) int64 { return int64(l.tier.Missing) })
+	s.show("malachi.clock.trusted", "1", "1 while this broker's clock agrees with the others. Retention is suspended at 0.", func(l *look) int64 { return flag(l.tier.Trusted) })
 	if ends := g.CertificateEnds; ends != nil {
-		s.show("malachi.tls.certificate_end", "s", "When the TLS certificate in use ends, in seconds since 1970.", func(*look) int64 { return max(0, ends().Unix()) })
+		s.show("malachi.tls.certificate_end", "s", "Expiry time of the TLS certificate, as a Unix timestamp.", func(*look) int64 { return max(0, ends().Unix()) })
 	}
 	s.replicas(g.Lags)
 	s.groups(g.Groups)
@@ -168,7 +168,7 @@ func (t *Telemetry) Observe(g Gauges) error {
 }
 
 func (s *observed) replicas(lags func() map[storage.BrokerID]int64) {
-	lag := s.gauge("malachi.replica.lag", "By", "Bytes that another broker has not confirmed, of open segments that this broker is the primary of.")
+	lag := s.gauge("malachi.replica.lag", "By", "Bytes that a follower has not acknowledged, in segments for which this broker is the primary.")
 	s.reads = append(s.reads, func(o metric.Observer, _ *look) {
 		for to, n := range lags() {
 			o.ObserveInt64(lag, n, metric.WithAttributes(attribute.String("broker", to.String())))
@@ -180,8 +180,8 @@ func (s *observed) replicas(lags func() map[storage.BrokerID]int64) {
 const others = "_others"
 
 func (s *observed) groups(lags func() []GroupLag) {
-	records := s.gauge("malachi.group.lag_records", "{record}", "Records that a consumer group has not worked off, of topics that this broker coordinates.")
-	oldest := s.gauge("malachi.group.lag", "s", "Age of the oldest record that a consumer group has not worked off.")
+	records := s.gauge("malachi.group.lag_records", "{record}", "Records after a consumer group's committed position. Reported by the topic's coordinator.")
+	oldest := s.gauge("malachi.group.lag", "s", "Age of a consumer group's oldest uncommitted record.")
 	expired := s.gauge("malachi.group.expired_records", "{record}",
 		"Records that retention deleted before a consumer group committed them, until the group passes the gap.")
 	s.reads = append(s.reads, func(o metric.Observer, _ *look) {

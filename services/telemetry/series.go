@@ -35,16 +35,16 @@ var counters = func() []counter {
 	records, bytes := func(t *tally) float64 { return float64(t.records) }, func(t *tally) float64 { return float64(t.bytes) }
 	took := func(t *tally) float64 { return t.took.Seconds() }
 	all := []counter{
-		{name: "malachi.topic.produce.batches", unit: "{batch}", about: "Batches that were written to a topic through this broker.", of: written, read: calls},
-		{name: "malachi.topic.produce.errors", unit: "{batch}", about: "Batches for a topic that were not written, or not for certain.", of: written, read: failed},
-		{name: "malachi.topic.produce.records", unit: "{record}", about: "Records that were written to a topic.", of: written, read: records},
-		{name: "malachi.topic.produce.bytes", unit: "By", about: "Bytes that were written to a topic.", of: written, read: bytes},
-		{name: "malachi.topic.produce.time", unit: "s", about: "Time that the batches took which were written to a topic.", of: written, read: took},
-		{name: "malachi.topic.fetch.pages", unit: "{page}", about: "Pages with records that were read from a topic through this broker.", of: read, read: calls},
-		{name: "malachi.topic.fetch.errors", unit: "{page}", about: "Pages of a topic that could not be read.", of: read, read: failed},
-		{name: "malachi.topic.fetch.records", unit: "{record}", about: "Records that were read from a topic.", of: read, read: records},
-		{name: "malachi.topic.fetch.bytes", unit: "By", about: "Bytes that were read from a topic.", of: read, read: bytes},
-		{name: "malachi.topic.fetch.time", unit: "s", about: "Time that the pages took which were read from a topic, without the wait for records.", of: read, read: took},
+		{name: "malachi.topic.produce.batches", unit: "{batch}", about: "Batches written to a topic through this broker.", of: written, read: calls},
+		{name: "malachi.topic.produce.errors", unit: "{batch}", about: "Batches for a topic that failed or have an unknown outcome.", of: written, read: failed},
+		{name: "malachi.topic.produce.records", unit: "{record}", about: "Records written to a topic through this broker.", of: written, read: records},
+		{name: "malachi.topic.produce.bytes", unit: "By", about: "Bytes written to a topic through this broker.", of: written, read: bytes},
+		{name: "malachi.topic.produce.time", unit: "s", about: "Total latency of the batches written to a topic. Divide by batches for the mean.", of: written, read: took},
+		{name: "malachi.topic.fetch.pages", unit: "{page}", about: "Non-empty pages read from a topic through this broker.", of: read, read: calls},
+		{name: "malachi.topic.fetch.errors", unit: "{page}", about: "Failed fetches from a topic.", of: read, read: failed},
+		{name: "malachi.topic.fetch.records", unit: "{record}", about: "Records read from a topic through this broker.", of: read, read: records},
+		{name: "malachi.topic.fetch.bytes", unit: "By", about: "Bytes read from a topic through this broker.", of: read, read: bytes},
+		{name: "malachi.topic.fetch.time", unit: "s", about: "Total latency of the pages read from a topic, excluding long-poll waits.", of: read, read: took},
 	}
 	for i := range all {
 		c := &all[i]

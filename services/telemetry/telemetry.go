@@ -94,10 +94,10 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 		about  string
 		bounds []float64
 	}{
-		{&t.calls, "malachi.rpc.duration", "Time of one call at the server.", []float64{.0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60}},
-		{&t.quorum, "malachi.quorum.wait", "Time from when a primary has a batch until a quorum has it on disk.", fine},
-		{&t.barrier, "malachi.journal.barrier.duration", "Time that the disk took to have one group of batches.", fine},
-		{&t.requests, "malachi.bucket.request.duration", "Time of one request to a bucket, by operation, outcome and class of price; of a get, until its first bytes.", []float64{.01, .05, .1, .5, 1, 5, 30}},
+		{&t.calls, "malachi.rpc.duration", "Server-side duration of API calls.", []float64{.0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60}},
+		{&t.quorum, "malachi.quorum.wait", "Time from the arrival of a batch at the primary until a quorum has fsynced it.", fine},
+		{&t.barrier, "malachi.journal.barrier.duration", "Fsync latency of journal group commits.", fine},
+		{&t.requests, "malachi.bucket.request.duration", "Duration of bucket requests by operation, outcome and price class. For gets, time to first byte.", []float64{.01, .05, .1, .5, 1, 5, 30}},
 	} {
 		if *h.to, err = m.Float64Histogram(h.name, metric.WithUnit("s"), metric.WithDescription(h.about), metric.WithExplicitBucketBoundaries(h.bounds...)); err != nil {
 			return nil, err
@@ -108,12 +108,12 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 		name, unit string
 		about      string
 	}{
-		{&t.produceBatches, "malachi.produce.batches", "{batch}", "Batches that were answered, by outcome."},
-		{&t.produceRecords, "malachi.produce.records", "{record}", "Records that were answered, by outcome."},
-		{&t.produceBytes, "malachi.produce.bytes", "By", "Bytes of batches that were answered, by outcome."},
-		{&t.fetchPages, "malachi.fetch.pages", "{page}", "Pages that were read."},
-		{&t.fetchRecords, "malachi.fetch.records", "{record}", "Records that were read."},
-		{&t.fetchBytes, "malachi.fetch.bytes", "By", "Bytes that were read."},
+		{&t.produceBatches, "malachi.produce.batches", "{batch}", "Produced batches, by outcome."},
+		{&t.produceRecords, "malachi.produce.records", "{record}", "Produced records, by outcome."},
+		{&t.produceBytes, "malachi.produce.bytes", "By", "Size of produced batches, by outcome."},
+		{&t.fetchPages, "malachi.fetch.pages", "{page}", "Fetched pages."},
+		{&t.fetchRecords, "malachi.fetch.records", "{record}", "Fetched records."},
+		{&t.fetchBytes, "malachi.fetch.bytes", "By", "Fetched bytes."},
 	} {
 		if *c.to, err = m.Int64Counter(c.name, metric.WithUnit(c.unit), metric.WithDescription(c.about)); err != nil {
 			return nil, err

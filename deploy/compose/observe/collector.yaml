@@ -1,4 +1,5 @@
-# The collector prints traces and logs of the brokers: `docker compose logs collector`. Put the exporters of what you use beside debug, and name them in the pipelines.
+# Prints the brokers' traces and logs: `docker compose logs collector`. To forward them, add your
+# exporters and list them in the pipelines.
 receivers:
   otlp:
     protocols:
@@ -12,4 +13,4 @@ service:
   pipelines:
     traces: {receivers: [otlp], exporters: [debug]}
     logs: {receivers: [otlp], exporters: [debug]}
-    metrics: {receivers: [otlp], exporters: [debug/short]} # Prometheus asks the brokers itself
+    metrics: {receivers: [otlp], exporters: [debug/short]} # Prometheus scrapes the brokers

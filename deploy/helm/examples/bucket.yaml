@@ -1,4 +1,4 @@
-# Closed segments go to a bucket, with a key from a secret.
+# Tiered storage, with bucket credentials from a secret.
 secrets:
   tls: malachi-certificates
   gossip: malachi-gossip

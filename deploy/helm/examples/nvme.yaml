@@ -1,4 +1,4 @@
-# Local NVMe disks: data on one, the metadata's Raft log on another one. A broker whose disk is lost joins again with an empty one.
+# Separate local NVMe disks for data and the Raft log. A broker that loses its disk rejoins empty.
 storage:
   class: local-nvme
   size: 1500Gi

@@ -1,4 +1,4 @@
-# Six brokers in three zones: a zone may be lost.
+# Six brokers in three zones, to tolerate a zone failure.
 replicas: 6
 zones: true
 secrets:

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: malachi
-description: A log service - topics of ordered records, durable when acknowledged
+description: A replicated log service with tiered storage
 type: application
 version: 0.0.0
 appVersion: "devel"

@@ -1,4 +1,4 @@
-# Brokers, 1 to 64. They found the cluster together; those that are added later join it. Before you lower the number, decommission those with the highest numbers.
+# Number of brokers, 1 to 64. Decommission the highest ordinals before you lower it.
 replicas: 3
 
 image:
@@ -7,13 +7,14 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: [] # names of secrets
 
-# Settings of the brokers, by their own names: server.example.yaml explains them. The chart itself sets folders, addresses, certificates, and how the cluster is founded.
+# Broker settings; see docs/reference/configuration.md. The chart sets the directories, addresses,
+# certificates and bootstrap settings.
 config: {}
 #  log_level: warn
 #  bucket: s3://my-logs/malachi?region=eu-central-1
-#  insecure: true # needed without certificates: anyone who reaches the brokers can then do anything
+#  insecure: true # required without certificates; disables encryption and broker authentication
 
-# Variables of the environment that are no settings, such as OTEL_RESOURCE_ATTRIBUTES. Nothing secret: whoever may look at pods sees them.
+# Extra environment variables, such as OTEL_RESOURCE_ATTRIBUTES. Do not put secrets here.
 env: {}
 
 ports:
@@ -23,34 +24,34 @@ ports:
   raft: 4043
   gossip: 4044
 
-# Names of secrets in the same namespace, never what is in them.
+# Names of existing secrets in the release's namespace.
 secrets:
   tls: "" # with tls.crt, tls.key and ca.crt, for *.RELEASE-brokers.NAMESPACE.svc and RELEASE.NAMESPACE.svc
-  gossip: "" # with gossip.keys: base64 keys, one a line
+  gossip: "" # with gossip.keys: base64 keys, one per line
   bucket: "" # with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
 
-# In place of secrets.tls: an issuer of cert-manager, which makes and renews the certificates. Its authority must be for brokers only.
+# A cert-manager issuer, instead of secrets.tls. Use a CA that signs only for the brokers.
 certManager:
   issuer: ""
   kind: Issuer # or ClusterIssuer
 
-# The volume of each broker. A storage class of local NVMe disks is the fastest.
+# The data volume of each broker. Local NVMe disks are fastest.
 storage:
   class: "" # default: the cluster's
   size: 100Gi
 
-# A volume of its own for the metadata's Raft log, if it has a size.
+# A separate volume for the Raft log, created if size is set.
 raftStorage:
   class: ""
   size: ""
 
-# Spread the brokers evenly over zones, and tell them in which zone they are, so that the copies of a record lie in different ones. Needs Kubernetes 1.35.
+# Spread brokers and replicas over availability zones. Needs Kubernetes 1.35.
 zones: false
 
-# Let several brokers run on one node. If that is lost, so are several copies.
+# Allow several brokers on one node. A node failure can then lose several replicas.
 sharedNodes: false
 
-# Seconds from the order to stop until a broker begins to drain: so long others may still find it.
+# Seconds to keep serving after termination starts, while endpoints are updated.
 stopDelay: 5
 
 resources: {}
@@ -61,12 +62,12 @@ podAnnotations: {}
 podLabels: {}
 
 serviceAccount:
-  annotations: {} # for example that of a role which may use the bucket
+  annotations: {} # for example, an IAM role with access to the bucket
 
 networkPolicy:
   enabled: true
-  clients: [] # who may call the API, as in a NetworkPolicy's `from`; empty: anyone
-  monitoring: [] # who may call the operations port; empty: anyone
+  clients: [] # NetworkPolicy `from` entries for the API port; empty allows all
+  monitoring: [] # NetworkPolicy `from` entries for the operations port; empty allows all
 
 # For the Prometheus operator.
 serviceMonitor:

@@ -11,32 +11,32 @@ variable "vpc" {
 variable "network" {
   type        = string
   default     = "10.0.0.0/16"
-  description = "The VPC's addresses."
+  description = "CIDR block of the VPC."
 }
 
 variable "subnets" {
   type        = map(string)
-  description = "Availability zone => id of its private subnet."
+  description = "Private subnet ID by availability zone."
 }
 
 variable "image" {
   type        = string
-  description = "Id of a Debian 12 image."
+  description = "ID of a Debian 12 AMI."
 }
 
 variable "package" {
   type        = string
-  description = "Where Malachi's .deb lies, as make release builds it."
+  description = "URL of the .deb package that make release builds."
 }
 
 variable "bucket" {
   type        = string
-  description = "Name of the bucket that is made. No other bucket of AWS may have it, whoever's it is."
+  description = "Globally unique name of the bucket to create."
 }
 
 variable "certificates" {
   type        = string
-  description = "Name of a secret of the Secrets Manager. It may be empty at first: docs/terraform.md says what comes into it."
+  description = "Name of the Secrets Manager secret with the certificates. It may be empty at first; see docs/terraform.md."
 }
 
 locals {
@@ -107,6 +107,6 @@ output "server" {
 }
 
 output "subject_alt_name" {
-  description = "What the brokers' certificate must be for."
+  description = "The subjectAltName for the brokers' certificate."
   value       = module.nlb.subject_alt_name
 }

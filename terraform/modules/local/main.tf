@@ -1,32 +1,32 @@
-# Brokers and an S3 server as processes of this machine, to try a configuration on. They listen on loopback only.
+# Brokers and an S3 server as local processes on loopback, for testing a configuration.
 
 variable "folder" {
   type        = string
-  description = "Where data, logs and process ids are. It stays when the processes are destroyed."
+  description = "Directory for data, logs and PID files. It is kept on destroy."
 }
 
 variable "malachi" {
   type        = string
   default     = "malachi"
-  description = "The program malachi: its path, or its name if it is on PATH."
+  description = "Path of the malachi binary, or its name if it is in the PATH."
 }
 
 variable "nodes" {
   type        = number
   default     = 1
-  description = "How many brokers: 1, or 3 to 9 for a cluster. Another number is another cluster, with data of its own."
+  description = "Number of brokers: 1, or 3 to 9. Changing it creates a separate cluster."
 }
 
 variable "port" {
   type        = number
   default     = 4040
-  description = "Port of the first broker's API. The four behind it are taken, too, and each further broker has its own 100 higher."
+  description = "API port of the first broker, which also uses the next four. Each further broker adds 100."
 }
 
 variable "versitygw" {
   type        = string
   default     = ""
-  description = "The S3 server versitygw, as make .tools/versitygw builds it. Without it, closed segments go to a folder."
+  description = "Path of the versitygw S3 server (make .tools/versitygw). If unset, the bucket is a directory."
 }
 
 variable "s3_port" {
@@ -64,7 +64,7 @@ resource "terraform_data" "processes" {
 }
 
 output "server" {
-  description = "For the provider malachi."
+  description = "Value for the provider's server attribute."
   value       = join(",", [for i in range(var.nodes) : "http://127.0.0.1:${var.port + 100 * i}"])
-  depends_on  = [terraform_data.processes] # who uses it waits for the brokers
+  depends_on  = [terraform_data.processes] # makes dependents wait for the brokers
 }

@@ -2,12 +2,12 @@
 # Starts and stops the processes of main.tf, which gives the settings in the environment.
 set -eu
 
-# alive NAME: its process runs, and is not another one that has its number by now.
+# alive NAME: succeeds if the process is running and its PID has not been reused.
 alive() {
   [ -s "$FOLDER/$1.pid" ] && ps -o args= -p "$(cat "$FOLDER/$1.pid")" 2>/dev/null | grep -qF "$FOLDER"
 }
 
-# background NAME COMMAND...: it outlives Terraform, and holds none of its files.
+# background NAME COMMAND...: starts a process that outlives Terraform and inherits no files.
 background() {
   name=$1
   shift
@@ -16,7 +16,7 @@ background() {
   echo $! >"$FOLDER/$name.pid"
 }
 
-# await NAME COMMAND...: until the command succeeds. It fails if the process ends before, or after a minute.
+# await NAME COMMAND...: retries the command; fails if the process exits, or after a minute.
 await() {
   name=$1 tries=0
   shift
@@ -36,7 +36,7 @@ start() {
   mkdir -p "$FOLDER/buckets/malachi"
   bucket=dir:$FOLDER/buckets/malachi
   if [ -n "$VERSITYGW" ]; then
-    # Keys of a server that only this machine reaches.
+    # Credentials of a server that listens only on loopback.
     export ROOT_ACCESS_KEY=malachi-dev ROOT_SECRET_KEY=malachi-dev-secret AWS_ACCESS_KEY_ID=malachi-dev AWS_SECRET_ACCESS_KEY=malachi-dev-secret
     bucket="s3://malachi?path_style=true&endpoint=http://$S3"
     background s3 "$VERSITYGW" --port "$S3" --quiet --keep-alive --region us-east-1 posix "$FOLDER/buckets"
@@ -47,7 +47,7 @@ start() {
   await brokers test -s "$FOLDER/ready.json"
 }
 
-# stop ends the brokers first: they bring their last segments to the bucket.
+# Stop the brokers first, so that they can finish their uploads.
 stop() {
   for name in brokers s3; do
     if alive "$name"; then

@@ -14,7 +14,7 @@ spec:
             matchLabels: {{- include "malachi.selector" . | nindent 14 }}
       ports:
         - port: api
-        - port: ops # for commands in their containers, such as malachi top
+        - port: ops # for CLI commands in broker pods, such as malachi top
         - port: rpc
         - port: raft
         - port: gossip

@@ -1,4 +1,4 @@
-# For programs: any broker leads them to the others.
+# The client service. Any broker serves any request.
 apiVersion: v1
 kind: Service
 metadata:
@@ -9,7 +9,7 @@ spec:
   ports:
     - {name: api, port: {{ .Values.ports.api }}, targetPort: api}
 ---
-# Gives each broker its name, before it is ready, too: brokers need each other to become so.
+# Publishes broker names before they are ready, because brokers need each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -37,7 +37,7 @@ metadata:
   {{- end }}
 automountServiceAccountToken: false
 ---
-# Nodes are emptied one after the other.
+# Allows draining only one node at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

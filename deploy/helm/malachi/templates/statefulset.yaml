@@ -8,7 +8,7 @@ metadata:
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ .Release.Name }}-brokers
-  # All start at once, because they found the cluster together. An update still goes from one to the next, and waits until that one is ready.
+  # Bootstrapping needs all pods running. Updates still roll one pod at a time.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
@@ -22,7 +22,7 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
-        # Brokers restart when their settings change, and not when others are added.
+        # Restart brokers when their settings change, but not when replicas are added.
         checksum/config: {{ list .Values.config .Values.ports .Values.secrets .Values.raftStorage.size $tls | toJson | sha256sum }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
@@ -31,7 +31,7 @@ spec:
       serviceAccountName: {{ .Release.Name }}
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # The delay, drain_grace, and a minute to write out what is in memory.
+      # stopDelay, drain_grace, and a minute to flush.
       terminationGracePeriodSeconds: {{ add .Values.stopDelay (include "malachi.seconds" (.Values.config.drain_grace | default "10s") | int) 60 }}
       securityContext:
         runAsNonRoot: true
@@ -83,7 +83,8 @@ spec:
             - name: MALACHI_ADVERTISE
               value: $(POD_NAME).{{ include "malachi.domain" . }}
             {{- if .Values.raftStorage.size }}
-            # Not in the file: Kubernetes refuses a volume for brokers that are there, and the file would name it all the same to whichever starts next.
+            # Not in the ConfigMap: Kubernetes refuses to add a volume to an existing StatefulSet,
+            # but restarted pods would still read the new setting.
             - name: MALACHI_RAFT_DIR
               value: /raft/groups
             {{- end }}
@@ -123,7 +124,7 @@ spec:
             - name: gossip-udp
               containerPort: {{ .Values.ports.gossip }}
               protocol: UDP
-          # A start may wait for other brokers, or read much: an hour is given to it.
+          # Allow an hour for recovery and for waiting on other brokers.
           startupProbe:
             httpGet: {path: /startupz, port: ops, scheme: {{ $scheme }}}
             periodSeconds: 5
@@ -134,7 +135,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
-          # Ready means that this broker's copies of open segments follow again: so the next one may stop.
+          # Ready means that the broker is replicating its open segments, so the next may stop.
           readinessProbe:
             httpGet: {path: /readyz, port: ops, scheme: {{ $scheme }}}
             periodSeconds: 5

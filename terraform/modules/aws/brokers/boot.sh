@@ -1,14 +1,14 @@
 set -euo pipefail
 
-# The local disk is empty after each stop of the machine: this looks at every start, before the broker does.
+# Stopping an instance wipes its local disk, so check it at every boot, before the broker starts.
 cat >/usr/local/sbin/malachi-disk <<'END'
 #!/bin/bash
 set -euo pipefail
 mountpoint -q /var/lib/malachi && exit
-# Of several disks, a restart may name another one first: the label tells which has the records.
+# Device order can change on reboot, so find the data disk by its label.
 if ! disk=$(blkid --label malachi); then
   disk=$(lsblk --nodeps --noheadings --paths --output NAME,MODEL | awk '/Instance Storage/ && !disk {disk = $1} END {print disk}')
-  [ -n "$disk" ] || { echo "this machine has no local NVMe disk: take another instance type" >&2; exit 1; }
+  [ -n "$disk" ] || { echo "this machine has no local NVMe disk: use another instance type" >&2; exit 1; }
   blkid "$disk" >/dev/null || mkfs.ext4 -q -E nodiscard -L malachi "$disk"
 fi
 mkdir -p /var/lib/malachi
@@ -32,7 +32,7 @@ ExecStart=/usr/local/sbin/malachi-disk
 RequiredBy=malachi.service
 END
 
-# patiently COMMAND...: until it succeeds. Right after the start apt may be locked, and rights and secrets still on their way.
+# Retries a command. After boot, apt may be locked, and permissions and secrets may be pending.
 export DEBIAN_FRONTEND=noninteractive
 patiently() {
   until "$@"; do sleep 10; done

@@ -28,7 +28,7 @@ run "one_group_a_zone" {
   }
   assert {
     condition     = alltrue([for t in aws_launch_template.this : t.metadata_options[0].http_tokens == "required"])
-    error_message = "The old metadata service answers."
+    error_message = "IMDSv1 is enabled."
   }
   assert {
     condition     = strcontains(base64decode(split("'", base64decode(aws_launch_template.this["eu-central-1b-0"].user_data))[5]), "\"attributes\": \"zone=eu-central-1b\"")

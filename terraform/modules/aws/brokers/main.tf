@@ -1,5 +1,5 @@
-# Brokers on machines with local NVMe disks. Each has an address of its own, which outlives its machine, and a group that starts another machine when it is lost. The
-# new one comes with an empty disk, and the others bring it what was on the old one.
+# Brokers on instances with local NVMe disks. Each has a persistent address, and an Auto Scaling
+# group that replaces a failed instance. The replacement joins with an empty disk.
 
 terraform {
   required_providers {
@@ -12,43 +12,43 @@ terraform {
 
 variable "name" {
   type        = string
-  description = "Beginning of all names."
+  description = "Prefix of all resource names."
 }
 
 variable "vpc" {
   type        = string
-  description = "Id of the VPC."
+  description = "ID of the VPC."
 }
 
 variable "subnets" {
   type        = map(string)
-  description = "Availability zone => id of its subnet. Copies are spread over the zones."
+  description = "Subnet ID by availability zone. Replicas are spread over the zones."
   validation {
     condition     = length(var.subnets) == 1 || length(var.subnets) >= 3
-    error_message = "Name one zone, or at least three: with two, the loss of one can take the majority."
+    error_message = "Use one zone or at least three: with two, a zone failure can lose the quorum."
   }
 }
 
 variable "per_zone" {
   type        = number
   default     = 1
-  description = "Brokers in each zone."
+  description = "Number of brokers per zone."
 }
 
 variable "image" {
   type        = string
-  description = "Id of a Debian or Ubuntu image."
+  description = "ID of a Debian or Ubuntu AMI."
 }
 
 variable "instance_type" {
   type        = string
   default     = "i4i.large"
-  description = "A type with a local NVMe disk. Of several disks, one is used."
+  description = "Instance type with a local NVMe disk. Only one disk is used."
 }
 
 variable "instance_profile" {
   type        = string
-  description = "As the module iam gives it."
+  description = "Instance profile from the iam module."
 }
 
 variable "package" {
@@ -56,34 +56,34 @@ variable "package" {
   description = "URL of Malachi's .deb, which make release builds."
   validation {
     condition     = startswith(var.package, "https://") && endswith(var.package, ".deb")
-    error_message = "Want an https:// URL that ends with .deb."
+    error_message = "Must be an https:// URL that ends with .deb."
   }
 }
 
 variable "setup" {
   type        = string
   default     = ""
-  description = "Shell commands that run as root before the broker starts, such as those that fetch its certificates. It finds them where settings say. They are repeated until all succeed."
+  description = "Shell commands to run as root before the broker starts, for example to fetch certificates. They are retried until all succeed."
 }
 
 variable "settings" {
   type        = map(string)
-  description = "Settings of each broker, by the names of deploy/server.example.yaml. At least tls_cert, tls_key, tls_ca and gossip_keys, or insecure = true."
+  description = "Broker settings. Must include tls_cert, tls_key, tls_ca and gossip_keys, or insecure = true."
   validation {
     condition     = lookup(var.settings, "insecure", "false") == "true" || alltrue([for key in ["tls_cert", "tls_key", "tls_ca", "gossip_keys"] : contains(keys(var.settings), key)])
-    error_message = "Set tls_cert, tls_key, tls_ca and gossip_keys, whose files the commands in setup fetch; or insecure = true, and anyone who reaches the brokers can do anything."
+    error_message = "Set tls_cert, tls_key, tls_ca and gossip_keys, and fetch the files in setup; or set insecure = true to run without TLS."
   }
 }
 
 variable "clients" {
   type        = list(string)
-  description = "Networks that reach the API, like 10.0.0.0/16."
+  description = "CIDR blocks that may reach the API, such as 10.0.0.0/16."
 }
 
 variable "monitors" {
   type        = list(string)
   default     = []
-  description = "Networks that reach the operations port: Prometheus, and the load balancer's subnets."
+  description = "CIDR blocks that may reach the operations port: Prometheus and the load balancer's subnets."
 }
 
 variable "tags" {
@@ -98,7 +98,7 @@ locals {
 
 resource "aws_security_group" "this" {
   name        = var.name
-  description = "Malachi brokers" # AWS takes no apostrophe here
+  description = "Malachi brokers" # AWS does not allow apostrophes here
   vpc_id      = var.vpc
   tags        = var.tags
 }
@@ -192,7 +192,8 @@ resource "aws_launch_template" "this" {
   }
 }
 
-# One machine each: the network interface can be with one only. A new version of the template is for machines that start from then on.
+# One instance per group, because a network interface attaches to only one. Template changes apply
+# only to new instances.
 resource "aws_autoscaling_group" "this" {
   for_each           = local.brokers
   name               = "${var.name}-${each.key}"
@@ -204,16 +205,16 @@ resource "aws_autoscaling_group" "this" {
     id      = aws_launch_template.this[each.key].id
     version = aws_launch_template.this[each.key].latest_version
   }
-  # So that a destroy leaves the machines their network until they have ended.
+  # Keep the network rules until the instances have terminated.
   depends_on = [aws_vpc_security_group_ingress_rule.brokers, aws_vpc_security_group_egress_rule.all]
 }
 
 output "addresses" {
-  description = "Of the brokers, for the module nlb."
+  description = "Broker addresses, for the nlb module."
   value       = { for key, i in aws_network_interface.this : key => i.private_ip }
 }
 
 output "servers" {
-  description = "For clients: malachi --server, MALACHI_SERVER, and the Terraform provider."
+  description = "Value for malachi --server, MALACHI_SERVER and the Terraform provider."
   value       = join(",", [for key in sort(keys(local.brokers)) : "${lookup(var.settings, "tls_cert", "") == "" ? "http" : "https"}://${aws_network_interface.this[key].private_ip}:4040"])
 }

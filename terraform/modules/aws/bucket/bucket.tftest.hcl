@@ -16,11 +16,11 @@ run "nothing_live_is_touched" {
   }
   assert {
     condition     = aws_s3_bucket_lifecycle_configuration.this.rule[0].abort_incomplete_multipart_upload[0].days_after_initiation == 7
-    error_message = "Unfinished uploads stay for ever."
+    error_message = "Incomplete uploads are never aborted."
   }
   assert {
     condition     = jsondecode(aws_s3_bucket_policy.this.policy).Statement[0].Condition.Bool["aws:SecureTransport"] == "false" && jsondecode(aws_s3_bucket_policy.this.policy).Statement[0].Effect == "Deny"
-    error_message = "Plain HTTP is let in."
+    error_message = "Plain HTTP is allowed."
   }
   assert {
     condition     = output.url == "s3://logs?region=eu-central-1"

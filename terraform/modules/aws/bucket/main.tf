@@ -1,4 +1,4 @@
-# A bucket for closed segments. Only the brokers delete from it: retention is a matter of the cluster's policies.
+# A bucket for tiered storage. Only brokers delete from it, according to the cluster's policies.
 
 terraform {
   required_providers {
@@ -22,7 +22,7 @@ variable "region" {
 variable "kms_key" {
   type        = string
   default     = ""
-  description = "ARN of the KMS key that encrypts the objects. Without one, S3's own keys do."
+  description = "ARN of the KMS key that encrypts the objects. Defaults to S3-managed keys."
 }
 
 variable "tags" {
@@ -55,7 +55,7 @@ resource "aws_s3_bucket_server_side_encryption_configuration" "this" {
   }
 }
 
-# The only rule: parts of uploads that were never completed go. No rule may expire or archive objects.
+# Abort incomplete multipart uploads. No rule may expire or archive objects.
 resource "aws_s3_bucket_lifecycle_configuration" "this" {
   bucket = aws_s3_bucket.this.id
   rule {
@@ -89,6 +89,6 @@ output "arn" {
 }
 
 output "url" {
-  description = "For the brokers' setting bucket."
+  description = "Value for the brokers' bucket setting."
   value       = "s3://${var.name}?region=${var.region}"
 }

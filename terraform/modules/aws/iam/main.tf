@@ -1,4 +1,4 @@
-# What brokers may do: use their bucket, and nothing else.
+# A role that gives brokers access to their bucket only.
 
 terraform {
   required_providers {
@@ -21,7 +21,7 @@ variable "bucket_arn" {
 variable "prefix" {
   type        = string
   default     = ""
-  description = "The part of the bucket that the brokers have, as in s3://bucket/PREFIX. Empty: all of it."
+  description = "Key prefix that the brokers may use, as in s3://bucket/PREFIX. Empty allows the whole bucket."
 }
 
 variable "kms_key" {
@@ -50,7 +50,7 @@ locals {
       Action   = ["s3:ListBucket"]
       Resource = [var.bucket_arn]
     }, { for name, value in { Condition = { StringLike = { "s3:prefix" = ["${local.prefix}*"] } } } : name => value if local.prefix != "" }),
-    { # S3 knows no prefix for these. The last two are for `malachi doctor bucket`.
+    { # These cannot be limited to a prefix. The last two are for `malachi doctor bucket`.
       Sid      = "Bucket"
       Effect   = "Allow"
       Action   = ["s3:ListBucketMultipartUploads", "s3:GetLifecycleConfiguration", "s3:GetBucketVersioning"]
@@ -86,10 +86,10 @@ resource "aws_iam_instance_profile" "this" {
 
 output "instance_profile" {
   value      = aws_iam_instance_profile.this.name
-  depends_on = [aws_iam_role_policy.this] # machines come after their rights, and go before them
+  depends_on = [aws_iam_role_policy.this] # the permissions must outlive the instances
 }
 
 output "role" {
-  description = "To give the brokers more, such as the secrets with their certificates."
+  description = "The role, for attaching more permissions, such as access to the certificate secret."
   value       = aws_iam_role.this.name
 }

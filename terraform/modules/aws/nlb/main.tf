@@ -1,5 +1,5 @@
-# One address for the API of all brokers. Connections go through as they are, so that TLS ends at the brokers. Clients that are to reach single brokers, as the Go client
-# does for speed, get their addresses from the cluster.
+# One address for the API of all brokers. TLS passes through and terminates at the brokers. Clients
+# with discovery, such as the Go client, also connect to brokers directly.
 
 terraform {
   required_providers {
@@ -20,18 +20,18 @@ variable "vpc" {
 
 variable "subnets" {
   type        = list(string)
-  description = "Ids of subnets, one for each zone."
+  description = "Subnet IDs, one per zone."
 }
 
 variable "addresses" {
   type        = map(string)
-  description = "As the module brokers gives them."
+  description = "Broker addresses from the brokers module."
 }
 
 variable "tls" {
   type        = bool
   default     = true
-  description = "The brokers have certificates."
+  description = "Whether the brokers use TLS."
 }
 
 variable "tags" {
@@ -55,14 +55,14 @@ resource "aws_lb_target_group" "this" {
   port        = 4040
   protocol    = "TCP"
   tags        = var.tags
-  # A broker that drains is not ready, and ends its calls by itself.
+  # A stopping broker fails its readiness check and finishes its own calls.
   deregistration_delay = 30
   health_check {
     protocol            = var.tls ? "HTTPS" : "HTTP"
     port                = 4041
     path                = "/readyz"
     interval            = 10
-    timeout             = 5 # which must be below the interval, and is 10 if it is left out
+    timeout             = 5 # must be below the interval; the default is 10
     healthy_threshold   = 2
     unhealthy_threshold = 2
   }
@@ -85,11 +85,11 @@ resource "aws_lb_listener" "this" {
 }
 
 output "server" {
-  description = "For clients."
+  description = "Address of the load balancer, for clients."
   value       = "${var.tls ? "https" : "http"}://${aws_lb.this.dns_name}:4040"
 }
 
 output "subject_alt_name" {
-  description = "For a certificate that is good for each broker and for the load balancer, as openssl takes it."
+  description = "OpenSSL subjectAltName that covers all brokers and the load balancer."
   value       = join(",", concat([for key in sort(keys(var.addresses)) : "IP:${var.addresses[key]}"], ["DNS:${aws_lb.this.dns_name}"]))
 }

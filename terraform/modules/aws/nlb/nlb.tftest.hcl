@@ -16,7 +16,7 @@ run "ready_brokers_only" {
   }
   assert {
     condition     = aws_lb_target_group.this.health_check[0].path == "/readyz" && tostring(aws_lb_target_group.this.health_check[0].port) == "4041"
-    error_message = "Brokers get calls that are not ready."
+    error_message = "Traffic is sent to brokers that are not ready."
   }
   assert {
     condition     = aws_lb_target_group.this.health_check[0].timeout < aws_lb_target_group.this.health_check[0].interval
