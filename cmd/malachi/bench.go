@@ -64,12 +64,12 @@ whatever the answers do, and a latency begins when its record was due.`,
 	fl.BoolVar(&f.ReadPass, "read-pass", false, "read everything once more after the verification, to tell the reading rate")
 	fl.BoolVar(&f.noFloor, "no-floor", false, "do not measure the machine's floor")
 	fl.StringVar(&f.cpuProfile, "cpu-profile", "", "write the load generator's CPU profile to this file")
-	benchPlaceFlags(cmd, &f)
+	addCommonBenchFlags(cmd, &f)
 	cmd.AddCommand(newBenchSuite(std))
 	return cmd
 }
 
-func benchPlaceFlags(cmd *cobra.Command, f *benchFlags) {
+func addCommonBenchFlags(cmd *cobra.Command, f *benchFlags) {
 	cmd.Flags().StringVar(&f.dir, "dir", "", "where the own broker's folder is made and the disk measured (default: the temporary folder)")
 	f.output = flags.Output(cmd, "table for people, json for programs", "table", "json")
 }
@@ -85,19 +85,19 @@ func newBenchSuite(std terminal.Streams) *cobra.Command {
 		Args: flags.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return runBenchSuite(cmd.Context(), f, only, std) },
 	}
-	benchPlaceFlags(cmd, &f)
+	addCommonBenchFlags(cmd, &f)
 	cmd.Flags().StringSliceVar(&only, "only", nil, "targets to measure: "+strings.Join(bench.Targets(), ", "))
 	return cmd
 }
 
-// tabler is a report.
-type tabler interface {
+// benchReport is a report.
+type benchReport interface {
 	Table(to io.Writer) error
 	OK() bool
 }
 
 // printBench writes a report; one that is not OK is exit.ErrCheck.
-func printBench(r tabler, output string, std terminal.Streams) error {
+func printBench(r benchReport, output string, std terminal.Streams) error {
 	var err error
 	if output == "json" {
 		e := json.NewEncoder(std.Out)
@@ -136,7 +136,7 @@ func runBench(ctx context.Context, f benchFlags, std terminal.Streams) (err erro
 		return exit.AsUsage(err)
 	}
 	if f.cpuProfile != "" {
-		stop, err := profile(f.cpuProfile)
+		stop, err := startCPUProfile(f.cpuProfile)
 		if err != nil {
 			return err
 		}
@@ -187,7 +187,7 @@ func benchOnce(ctx context.Context, f benchFlags, std terminal.Streams) (_ *benc
 	return r, err
 }
 
-func profile(name string) (stop func() error, err error) {
+func startCPUProfile(name string) (stop func() error, err error) {
 	out, err := os.Create(name)
 	if err != nil {
 		return nil, err

@@ -33,48 +33,48 @@ func apiPage(t *testing.T) string {
 	var services, messages, enums strings.Builder
 	for _, f := range files {
 		for s := range all(f.Services()) {
-			fmt.Fprintf(&services, "\n## %s\n\n%s\n\n| call | answers | what it does |\n| --- | --- | --- |\n", s.Name(), remark(f, s))
+			fmt.Fprintf(&services, "\n## %s\n\n%s\n\n| call | answers | what it does |\n| --- | --- | --- |\n", s.Name(), leadingComment(f, s))
 			for m := range all(s.Methods()) {
-				answer := kind(m.Output())
+				answer := typeLink(m.Output())
 				if m.IsStreamingServer() {
 					answer += ", one after the other"
 				}
-				fmt.Fprintf(&services, "| `%s`(%s) | %s | %s |\n", m.Name(), kind(m.Input()), answer, remark(f, m))
+				fmt.Fprintf(&services, "| `%s`(%s) | %s | %s |\n", m.Name(), typeLink(m.Input()), answer, leadingComment(f, m))
 			}
 		}
 		for m := range all(f.Messages()) {
-			tell(&messages, f, m)
+			writeMessage(&messages, f, m)
 		}
 		for e := range all(f.Enums()) {
 			if e.Name() == "Reason" { // errors.md has them
 				continue
 			}
-			fmt.Fprintf(&enums, "\n### %s\n\n%s\n\n", e.Name(), remark(f, e))
+			fmt.Fprintf(&enums, "\n### %s\n\n%s\n\n", e.Name(), leadingComment(f, e))
 			for v := range all(e.Values()) {
-				fmt.Fprintf(&enums, "- `%s` %s\n", v.Name(), remark(f, v))
+				fmt.Fprintf(&enums, "- `%s` %s\n", v.Name(), leadingComment(f, v))
 			}
 		}
 	}
 	return "# API\n\nEvery call is `POST /malachi.v1.SERVICE/CALL` on the API port, with JSON or Protobuf, through Connect, gRPC or gRPC-Web. [Clients](../clients.md) has examples, and\n" +
 		"[errors](errors.md) what can go wrong. In JSON a field may be written as here or as `camelCase`; one that is left out is 0, false or empty.\n" +
-		tidy(services.String()+"\n## Messages\n"+messages.String()+"\n## Values\n"+enums.String())
+		collapseBlankLines(services.String()+"\n## Messages\n"+messages.String()+"\n## Values\n"+enums.String())
 }
 
-func tell(out *strings.Builder, f protoreflect.FileDescriptor, m protoreflect.MessageDescriptor) {
+func writeMessage(out *strings.Builder, f protoreflect.FileDescriptor, m protoreflect.MessageDescriptor) {
 	if m.IsMapEntry() {
 		return
 	}
 	name := strings.TrimPrefix(string(m.FullName()), string(f.Package())+".")
-	fmt.Fprintf(out, "\n### %s\n\n%s\n", name, remark(f, m))
+	fmt.Fprintf(out, "\n### %s\n\n%s\n", name, leadingComment(f, m))
 	if m.Fields().Len() > 0 {
 		out.WriteString("\n| field | type | meaning |\n| --- | --- | --- |\n")
 	}
 	for field := range all(m.Fields()) {
 		typ := field.Kind().String()
 		if d := field.Message(); d != nil {
-			typ = kind(d)
+			typ = typeLink(d)
 		} else if d := field.Enum(); d != nil {
-			typ = kind(d)
+			typ = typeLink(d)
 		}
 		switch {
 		case field.IsMap():
@@ -82,25 +82,25 @@ func tell(out *strings.Builder, f protoreflect.FileDescriptor, m protoreflect.Me
 		case field.IsList():
 			typ = "list of " + typ
 		}
-		text := remark(f, field)
+		text := leadingComment(f, field)
 		if o := field.ContainingOneof(); o != nil && !o.IsSynthetic() {
 			text = strings.TrimSpace("one of `" + string(o.Name()) + "`. " + text)
 		}
 		fmt.Fprintf(out, "| `%s` | %s | %s |\n", field.Name(), typ, text)
 	}
 	for inner := range all(m.Messages()) {
-		tell(out, f, inner)
+		writeMessage(out, f, inner)
 	}
 	for e := range all(m.Enums()) {
-		fmt.Fprintf(out, "\n### %s.%s\n\n%s\n\n", name, e.Name(), remark(f, e))
+		fmt.Fprintf(out, "\n### %s.%s\n\n%s\n\n", name, e.Name(), leadingComment(f, e))
 		for v := range all(e.Values()) {
-			fmt.Fprintf(out, "- `%s` %s\n", v.Name(), remark(f, v))
+			fmt.Fprintf(out, "- `%s` %s\n", v.Name(), leadingComment(f, v))
 		}
 	}
 }
 
-// kind names a type, with a link if it stands on this page.
-func kind(d protoreflect.Descriptor) string {
+// typeLink names a type, with a link if it stands on this page.
+func typeLink(d protoreflect.Descriptor) string {
 	name, own := strings.CutPrefix(string(d.FullName()), "malachi.v1.")
 	if !own {
 		return name
@@ -108,14 +108,14 @@ func kind(d protoreflect.Descriptor) string {
 	return fmt.Sprintf("[%s](#%s)", name, strings.ToLower(strings.ReplaceAll(name, ".", "")))
 }
 
-// remark is the comment in front of a definition, on one line.
-func remark(f protoreflect.FileDescriptor, d protoreflect.Descriptor) string {
+// leadingComment is the comment in front of a definition, on one line.
+func leadingComment(f protoreflect.FileDescriptor, d protoreflect.Descriptor) string {
 	text := strings.Join(strings.Fields(f.SourceLocations().ByDescriptor(d).LeadingComments), " ")
 	return strings.ReplaceAll(text, "|", `\|`)
 }
 
-// tidy leaves one empty line where there were several, and no blanks at the end of a line.
-func tidy(text string) string {
+// collapseBlankLines leaves one empty line where there were several, and no blanks at the end of a line.
+func collapseBlankLines(text string) string {
 	lines := strings.Split(text, "\n")
 	for i := range lines {
 		lines[i] = strings.TrimRight(lines[i], " ")

@@ -57,7 +57,7 @@ func newRoot(std terminal.Streams) *cobra.Command {
 	root.SetIn(std.In)
 	root.SetOut(std.Out)
 	root.SetErr(std.Err)
-	root.SetFlagErrorFunc(flagError)
+	root.SetFlagErrorFunc(explainFlagError)
 	root.PersistentFlags().String("server", "", "base URL or host:port of a broker, or several with commas between them (default $MALACHI_SERVER, else "+session.DefaultServer+")")
 	root.PersistentFlags().String("profile", "", "a cluster by the `NAME` that malachi profile set has given it (default $MALACHI_PROFILE, else the one in use)")
 	root.PersistentFlags().String("tls-ca", "", "PEM `FILE` with the authorities of the brokers' certificates (default $MALACHI_TLS_CA, else this machine's)")
@@ -73,7 +73,7 @@ func newRoot(std terminal.Streams) *cobra.Command {
 		case "completion":
 			c.Args, c.RunE = flags.Subcommand, flags.NeedsSubcommand
 		case "help":
-			c.Args = helpTopic
+			c.Args = checkHelpTopic
 		}
 	}
 	return root
@@ -94,8 +94,8 @@ func exitCodes() string {
 	return b.String() + "."
 }
 
-// helpTopic refuses words that are no command.
-func helpTopic(cmd *cobra.Command, args []string) error {
+// checkHelpTopic refuses words that are no command.
+func checkHelpTopic(cmd *cobra.Command, args []string) error {
 	found, rest, err := cmd.Root().Find(args)
 	if err == nil && len(rest) == 0 {
 		return nil
@@ -114,8 +114,8 @@ var kafkaFlags = map[string]string{
 	"from-beginning":   "--from earliest of malachi consume",
 }
 
-// flagError is the error of a flag that does not exist or does not parse.
-func flagError(cmd *cobra.Command, err error) error {
+// explainFlagError is the error of a flag that does not exist or does not parse.
+func explainFlagError(cmd *cobra.Command, err error) error {
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
 	if !ok {
 		return exit.AsUsage(err)

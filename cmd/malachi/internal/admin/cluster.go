@@ -28,8 +28,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// initPatience bounds a founding: it asks everybody twice, and a bucket that may not answer.
-const initPatience = time.Minute
+// initTimeout bounds a founding: it asks everybody twice, and a bucket that may not answer.
+const initTimeout = time.Minute
 
 func newCluster(std terminal.Streams) *cobra.Command {
 	return flags.Group("cluster", "Found a cluster, show it, raise its level, recover it", newClusterInit(std), newClusterStatus(std), newClusterLevel(std), offline.NewClusterRecover(std))
@@ -56,7 +56,7 @@ func newClusterInit(std terminal.Streams) *cobra.Command {
 		}
 		peers := rpc.NewPeers(func(storage.BrokerID) (string, bool) { return "", false }, nil)
 		if secure {
-			files.CA, _ = session.Given(cmd, "tls-ca", session.CAVariable)
+			files.CA, _ = session.FlagOrEnv(cmd, "tls-ca", session.CAVariable)
 			source, err := transport.Open(files, transport.Deps{})
 			if err != nil {
 				return exit.AsUsage(err)
@@ -67,7 +67,7 @@ func newClusterInit(std terminal.Streams) *cobra.Command {
 			peers = rpc.NewPeers(func(storage.BrokerID) (string, bool) { return "", false }, source.Transport())
 		}
 		defer peers.Close()
-		ctx, cancel := context.WithTimeout(cmd.Context(), initPatience)
+		ctx, cancel := context.WithTimeout(cmd.Context(), initTimeout)
 		defer cancel()
 		res, err := intrav1connect.NewClusterServiceClient(peers.At(args[0])).Init(ctx, &intrav1.InitRequest{IgnoreUnreachable: ignore})
 		var ce *connect.Error
@@ -202,18 +202,18 @@ func newBroker(std terminal.Streams) *cobra.Command {
 		newClearFailed(std))
 }
 
-// leavePause is between two looks at a broker that leaves.
-const leavePause = 500 * time.Millisecond
+// decommissionPollInterval is between two looks at a broker that leaves.
+const decommissionPollInterval = 500 * time.Millisecond
 
 // newDecommission gives the command a flag to wait until the broker has left.
 func newDecommission(std terminal.Streams, cmd *cobra.Command) *cobra.Command {
-	order := cmd.RunE
+	decommission := cmd.RunE
 	waits := cmd.Flags().Bool("wait", false, "return once the broker has left, and tell meanwhile what it waits for; --server must name another one")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if err := order(cmd, args); err != nil || !*waits {
+		if err := decommission(cmd, args); err != nil || !*waits {
 			return err
 		}
-		for told := ""; ; _ = pause.For(cmd.Context(), leavePause) {
+		for reported := ""; ; _ = pause.For(cmd.Context(), decommissionPollInterval) {
 			resp, err := clusterStatus(cmd)
 			if err != nil {
 				return err
@@ -227,8 +227,8 @@ func newDecommission(std terminal.Streams, cmd *cobra.Command) *cobra.Command {
 			if b.GetAdministrativeState() != "decommissioning" {
 				return fmt.Errorf("broker %s is %s again: somebody has taken the order back: %w", args[0], b.GetAdministrativeState(), storage.ErrConflict)
 			}
-			if text := strings.Join(b.GetWaits(), "; "); text != told && text != "" {
-				told = text
+			if text := strings.Join(b.GetWaits(), "; "); text != reported && text != "" {
+				reported = text
 				terminal.Say(std.Err, "broker %s waits for: %s", args[0], text)
 			}
 		}

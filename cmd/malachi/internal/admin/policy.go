@@ -22,10 +22,10 @@ func newPolicy(std terminal.Streams) *cobra.Command {
 		newPolicyCreate(std), newPolicyList(std), newPolicyDescribe(std), newPolicyUpdate(std), newPolicyPreview(std), newPolicyDelete(std))
 }
 
-// nothingChanged refuses an update or preview without a setting.
-func nothingChanged(cmd *cobra.Command) error {
+// requireSettingFlag refuses an update or preview without a setting.
+func requireSettingFlag(cmd *cobra.Command) error {
 	for _, p := range settings.All {
-		if cmd.Flags().Changed(flagOf(p.Name)) {
+		if cmd.Flags().Changed(flagName(p.Name)) {
 			return nil
 		}
 	}
@@ -150,7 +150,7 @@ func newPolicyUpdate(std terminal.Streams) *cobra.Command {
 	read := policyFlags(cmd.Flags())
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if err := nothingChanged(cmd); err != nil {
+		if err := requireSettingFlag(cmd); err != nil {
 			return err
 		}
 		set, unset, err := read()
@@ -174,7 +174,7 @@ func confirmUpdate(cmd *cobra.Command, std terminal.Streams, yes bool, name stri
 	after := &v1.PolicySettings{RetentionMaxAge: set.GetRetentionMaxAge(), RetentionMaxBytes: set.GetRetentionMaxBytes()}
 	age, bytes := slices.Contains(unset, "retention_max_age"), slices.Contains(unset, "retention_max_bytes")
 	if name == "default" {
-		return confirmLoss(cmd.Context(), std, yes, after, "all topics whose own policy does not set it")
+		return confirmZeroRetention(cmd.Context(), std, yes, after, "all topics whose own policy does not set it")
 	}
 	if age || bytes {
 		base, err := describePolicy(cmd, "default")
@@ -188,7 +188,7 @@ func confirmUpdate(cmd *cobra.Command, std terminal.Streams, yes bool, name stri
 			after.RetentionMaxBytes = base.GetPolicy().GetEffective().GetRetentionMaxBytes()
 		}
 	}
-	return confirmLoss(cmd.Context(), std, yes, after, "the topics of policy "+name)
+	return confirmZeroRetention(cmd.Context(), std, yes, after, "the topics of policy "+name)
 }
 
 func newPolicyPreview(std terminal.Streams) *cobra.Command {
@@ -204,7 +204,7 @@ func newPolicyPreview(std terminal.Streams) *cobra.Command {
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if *topic == "" {
-			if err := nothingChanged(cmd); err != nil {
+			if err := requireSettingFlag(cmd); err != nil {
 				return err
 			}
 		}

@@ -16,8 +16,8 @@ import (
 // wordInherit stands for what is no value. A setting that is not given is unset.
 const wordInherit = "inherit"
 
-// confirmLoss asks before settings count that keep nothing of what they are for.
-func confirmLoss(ctx context.Context, std terminal.Streams, yes bool, s *v1.PolicySettings, of string) error {
+// confirmZeroRetention asks before settings count that keep nothing of what they are for.
+func confirmZeroRetention(ctx context.Context, std terminal.Streams, yes bool, s *v1.PolicySettings, of string) error {
 	if !settings.KeepNothing(s) {
 		return nil
 	}
@@ -29,12 +29,12 @@ func confirmLoss(ctx context.Context, std terminal.Streams, yes bool, s *v1.Poli
 func policyFlags(f *pflag.FlagSet) func() (*v1.PolicySettings, []string, error) {
 	words := map[string]*string{}
 	for _, p := range settings.All {
-		words[p.Name] = f.String(flagOf(p.Name), "", p.Usage+"; or inherit")
+		words[p.Name] = f.String(flagName(p.Name), "", p.Usage+"; or inherit")
 	}
 	return func() (*v1.PolicySettings, []string, error) {
 		set, unset := &v1.PolicySettings{}, []string(nil)
 		for _, p := range settings.All {
-			if !f.Changed(flagOf(p.Name)) {
+			if !f.Changed(flagName(p.Name)) {
 				continue
 			}
 			word := *words[p.Name]
@@ -43,11 +43,11 @@ func policyFlags(f *pflag.FlagSet) func() (*v1.PolicySettings, []string, error) 
 				continue
 			}
 			if err := p.Parse(set, word); err != nil {
-				return nil, nil, exit.Usage("--%s %q: %v", flagOf(p.Name), word, err)
+				return nil, nil, exit.Usage("--%s %q: %v", flagName(p.Name), word, err)
 			}
 		}
 		return set, unset, nil
 	}
 }
 
-func flagOf(setting string) string { return strings.ReplaceAll(setting, "_", "-") }
+func flagName(setting string) string { return strings.ReplaceAll(setting, "_", "-") }

@@ -30,7 +30,7 @@ func TestPolicyWords(t *testing.T) {
 		for _, word := range append(words[f.Name], wordInherit) {
 			flags := pflag.NewFlagSet("x", pflag.ContinueOnError)
 			read := policyFlags(flags)
-			if err := flags.Parse([]string{"--" + flagOf(f.Name), word}); err != nil {
+			if err := flags.Parse([]string{"--" + flagName(f.Name), word}); err != nil {
 				t.Fatal(err)
 			}
 			set, unset, err := read()

@@ -52,9 +52,9 @@ func newSegmentList(std terminal.Streams) *cobra.Command {
 			if cmd.Flags().Changed("server") {
 				return exit.Usage("--data and --server exclude each other")
 			}
-			all, err = offline.ListFolder(data, strings.Join(args, ""))
+			all, err = offline.ListDataDir(data, strings.Join(args, ""))
 		} else {
-			all, err = listServer(cmd, args[0])
+			all, err = listClusterSegments(cmd, args[0])
 		}
 		if err != nil {
 			return err
@@ -63,22 +63,22 @@ func newSegmentList(std terminal.Streams) *cobra.Command {
 			row("SEGMENT", "STATE", "BASE", "END", "BYTES", "CREATED", "SEALED", "REASON", "COPIES", "INCOMING", "WANTED", "DIGEST", "LOST FROM")
 			for _, g := range all.GetSegments() {
 				row(g.GetId(), g.GetState(), g.GetBase(), g.End, g.Bytes, g.GetCreateTime(), g.GetSealTime(), g.GetSealReason(),
-					strings.Join(g.GetReplicas(), ","), strings.Join(g.GetIncoming(), ","), copiesWanted(g), g.GetDigest(), g.LostFrom)
+					strings.Join(g.GetReplicas(), ","), strings.Join(g.GetIncoming(), ","), targetReplicasText(g), g.GetDigest(), g.LostFrom)
 			}
 		})
 	}
 	return cmd
 }
 
-// copiesWanted is empty where nobody says it: in a data folder.
-func copiesWanted(g *v1.Segment) string {
+// targetReplicasText is empty where nobody says it: in a data folder.
+func targetReplicasText(g *v1.Segment) string {
 	if g.GetCopiesWanted() == 0 {
 		return ""
 	}
 	return strconv.Itoa(int(g.GetCopiesWanted()))
 }
 
-func listServer(cmd *cobra.Command, topic string) (*v1.ListSegmentsResponse, error) {
+func listClusterSegments(cmd *cobra.Command, topic string) (*v1.ListSegmentsResponse, error) {
 	s, err := session.Open(cmd, client.Config{})
 	if err != nil {
 		return nil, err

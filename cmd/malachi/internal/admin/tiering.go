@@ -97,7 +97,7 @@ func newTieringFlush(std terminal.Streams) *cobra.Command {
 			switch {
 			case err == nil:
 				done++
-			case exit.Code(err) == exit.Check, errors.Is(err, errStuck):
+			case exit.Code(err) == exit.Check, errors.Is(err, errStalled):
 				left = errors.Join(left, err)
 			default:
 				return errors.Join(left, err)
@@ -122,8 +122,8 @@ func flushTopic(ctx context.Context, s *session.Session, std terminal.Streams, t
 		if e, ok := errors.AsType[*client.Error](err); ok && e.Metadata["cursor"] != "" {
 			req.Cursor = e.Metadata["cursor"] // what is written meanwhile is not waited for
 		}
-		if p.stuck(exit.Message(err), time.Now()) {
-			return fmt.Errorf("%w: %w", errStuck, err)
+		if p.isStalled(exit.Message(err), time.Now()) {
+			return fmt.Errorf("%w: %w", errStalled, err)
 		}
 		terminal.Say(std.Err, "waiting: %s", exit.Message(err))
 		if pause.For(ctx, time.Second) != nil {
@@ -132,10 +132,10 @@ func flushTopic(ctx context.Context, s *session.Session, std terminal.Streams, t
 	}
 }
 
-// errStuck: nothing has moved for stuckAfter.
-var errStuck = fmt.Errorf("nothing has moved for %v", stuckAfter)
+// errStalled: nothing has moved for stallTimeout.
+var errStalled = fmt.Errorf("nothing has moved for %v", stallTimeout)
 
-const stuckAfter = 30 * time.Minute
+const stallTimeout = 30 * time.Minute
 
 // progress is what was last left, and since when.
 type progress struct {
@@ -143,12 +143,12 @@ type progress struct {
 	at   time.Time
 }
 
-// stuck reports whether an answer has said the same for too long. What is left stands before the first semicolon; what follows says why, in words that change.
-func (p *progress) stuck(said string, now time.Time) bool {
+// isStalled reports whether an answer has said the same for too long. What is left stands before the first semicolon; what follows says why, in words that change.
+func (p *progress) isStalled(said string, now time.Time) bool {
 	if left, _, _ := strings.Cut(said, ";"); left != p.left {
 		p.left, p.at = left, now
 	}
-	return now.Sub(p.at) >= stuckAfter
+	return now.Sub(p.at) >= stallTimeout
 }
 
 // listTopics are all topics.
@@ -276,7 +276,7 @@ func newTopicStorage(std terminal.Streams) *cobra.Command {
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		all, err := listServer(cmd, args[0])
+		all, err := listClusterSegments(cmd, args[0])
 		if err != nil {
 			return err
 		}
@@ -371,13 +371,13 @@ func newRestore(std terminal.Streams) *cobra.Command {
 			return exit.Usage("--as renames one topic: name it with --topic")
 		}
 		f.from = bucketurl.Absolute(f.from)
-		return restore(cmd, f, out.Value, std)
+		return runRestore(cmd, f, out.Value, std)
 	}
 	cmd.AddCommand(newRestoreAdopt(std))
 	return cmd
 }
 
-func restore(cmd *cobra.Command, f restoreFlags, format string, std terminal.Streams) error {
+func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.Streams) error {
 	plan, err := session.CallFor(cmd, session.LongCall, "plan restore", api.PlanRestore, &v1.PlanRestoreRequest{From: f.from, Cluster: f.cluster, WithoutPolicies: f.topic != "", Topic: f.topic,
 		WithoutUnreachable: f.withoutUnreachable})
 	if err != nil {
@@ -444,7 +444,7 @@ func restoreTopics(cmd *cobra.Command, f restoreFlags, plan *v1.PlanRestoreRespo
 			From: f.from, Cluster: plan.GetCluster(), Uid: t.GetUid(), As: f.as, WithoutUnreachable: f.withoutUnreachable,
 		})
 		if err != nil {
-			faults = append(faults, fmt.Errorf("topic %s is not restored: %s", t.GetName(), whyNotRestored(err, f.as)))
+			faults = append(faults, fmt.Errorf("topic %s is not restored: %s", t.GetName(), explainRestoreError(err, f.as)))
 			continue
 		}
 		done++
@@ -471,8 +471,8 @@ func restoreTopics(cmd *cobra.Command, f restoreFlags, plan *v1.PlanRestoreRespo
 	return faults
 }
 
-// whyNotRestored is the reason why one topic did not come back, under another name if as is not empty.
-func whyNotRestored(err error, as string) string {
+// explainRestoreError is the reason why one topic did not come back, under another name if as is not empty.
+func explainRestoreError(err error, as string) string {
 	if e, ok := errors.AsType[*client.Error](err); ok && e.Reason == v1.Reason_TOPIC_EXISTS {
 		if as != "" {
 			return "there is a topic " + as + " already; choose another name with --as"

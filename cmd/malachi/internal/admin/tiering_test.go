@@ -17,10 +17,10 @@ import (
 // TestWhyNotRestored: who has named the topic anew is not told to do so.
 func TestWhyNotRestored(t *testing.T) {
 	taken := exit.Explain("http://a:1", &client.Error{Code: connect.CodeAlreadyExists, Reason: v1.Reason_TOPIC_EXISTS})
-	if why := whyNotRestored(taken, ""); !strings.Contains(why, "--topic and --as") {
+	if why := explainRestoreError(taken, ""); !strings.Contains(why, "--topic and --as") {
 		t.Error(why)
 	}
-	if why := whyNotRestored(taken, "big2"); strings.Contains(why, "--topic") || !strings.Contains(why, "big2") {
+	if why := explainRestoreError(taken, "big2"); strings.Contains(why, "--topic") || !strings.Contains(why, "big2") {
 		t.Error(why)
 	}
 }
@@ -49,7 +49,7 @@ func TestFlushGivesUp(t *testing.T) {
 		{58 * time.Minute, "1 segment is not there yet; the bucket is at fault: request 3", false},
 		{59 * time.Minute, "1 segment is not there yet; the bucket is at fault: request 4", true},
 	} {
-		if got := p.stuck(c.said, at.Add(c.after)); got != c.stuck {
+		if got := p.isStalled(c.said, at.Add(c.after)); got != c.stuck {
 			t.Errorf("after %v: stuck %v", c.after, got)
 		}
 	}

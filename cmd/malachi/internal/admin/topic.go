@@ -210,15 +210,15 @@ func newTopicUpdate(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		if req.Ranges != nil {
-			terminal.Say(std.Err, "%s", resized(resp))
+			terminal.Say(std.Err, "%s", describeResize(resp))
 		}
 		return terminal.Show(std.Out, out.Value, resp, topicTable(resp.GetTopic()))
 	}
 	return cmd
 }
 
-// resized says what was done to the ranges of a topic.
-func resized(r *v1.UpdateTopicResponse) string {
+// describeResize says what was done to the ranges of a topic.
+func describeResize(r *v1.UpdateTopicResponse) string {
 	times := func(n int32) string {
 		if n == 1 {
 			return "once"
@@ -268,7 +268,7 @@ func newTopicBind(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		if err := confirmLoss(cmd.Context(), std, yes, policy.GetPolicy().GetEffective(), "topic "+args[0]); err != nil {
+		if err := confirmZeroRetention(cmd.Context(), std, yes, policy.GetPolicy().GetEffective(), "topic "+args[0]); err != nil {
 			return err
 		}
 		resp, err := session.Call(cmd, "bind topic", api.UpdateTopic, &v1.UpdateTopicRequest{Name: args[0], Policy: &args[1]})

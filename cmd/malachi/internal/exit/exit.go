@@ -141,17 +141,17 @@ type callError struct {
 	advice string // instead of the one for its reason
 }
 
-// advised is an error of a call of which the command knows better than its reason what helps.
-type advised struct {
+// advisedError is an error of a call of which the command knows better than its reason what helps.
+type advisedError struct {
 	error
 	advice string
 }
 
 // Unwrap gives the cause.
-func (e *advised) Unwrap() error { return e.error }
+func (e *advisedError) Unwrap() error { return e.error }
 
 // Advise has Failed say what helps against err.
-func Advise(err error, advice string) error { return &advised{err, advice} }
+func Advise(err error, advice string) error { return &advisedError{err, advice} }
 
 // Explain has the error of a call say what a person can do about it. Other errors stay as they are.
 func Explain(server string, err error) error {
@@ -233,7 +233,7 @@ func Failed(ctx context.Context, server, op string, err error) error {
 		return fmt.Errorf("%s: %w", op, ErrInterrupted)
 	}
 	e := &callError{server: server, err: client.AsError(op, err)}
-	if a, ok := errors.AsType[*advised](err); ok {
+	if a, ok := errors.AsType[*advisedError](err); ok {
 		e.advice = a.advice
 	}
 	return e

@@ -26,15 +26,15 @@ func Subcommand(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return nil
 	}
-	if c := cmp.Or(meant(cmd, args[0]), findHabit(cmd, args[0])); c != nil {
+	if c := cmp.Or(findSuggestedCommand(cmd, args[0]), findRpkEquivalent(cmd, args[0])); c != nil {
 		return exit.Usage("%s has no command %q; did you mean %s?", cmd.CommandPath(), args[0], c.CommandPath())
 	}
 	names := commandNames(cmd)
 	return exit.Usage("%s has no command %q%s", cmd.CommandPath(), args[0], DidYouMean(args[0], names, "it has "+strings.Join(names, ", ")))
 }
 
-// findHabit returns the command that users of rpk mean by a word after cmd, or nil.
-func findHabit(cmd *cobra.Command, word string) *cobra.Command {
+// findRpkEquivalent returns the command that users of rpk mean by a word after cmd, or nil.
+func findRpkEquivalent(cmd *cobra.Command, word string) *cobra.Command {
 	path := map[string][]string{
 		"topic consume": {"consume"}, "topic produce": {"produce"},
 		"cluster info": {"cluster", "status"}, "cluster health": {"cluster", "status"},

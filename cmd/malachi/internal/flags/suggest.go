@@ -8,13 +8,13 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// meant gives the command below another one that other programs call by this word, or nil.
-func meant(cmd *cobra.Command, word string) *cobra.Command {
+// findSuggestedCommand gives the command below another one that other programs call by this word, or nil.
+func findSuggestedCommand(cmd *cobra.Command, word string) *cobra.Command {
 	for _, c := range cmd.Commands() {
 		if slices.Contains(c.SuggestFor, strings.ToLower(word)) {
 			return c
 		}
-		if below := meant(c, word); below != nil {
+		if below := findSuggestedCommand(c, word); below != nil {
 			return below
 		}
 	}
@@ -25,7 +25,7 @@ func meant(cmd *cobra.Command, word string) *cobra.Command {
 func Nearest(word string, candidates []string) (best string, found bool) {
 	limit := max(2, len(word)/3)
 	for _, c := range candidates {
-		d := distance(strings.ToLower(word), strings.ToLower(c))
+		d := editDistance(strings.ToLower(word), strings.ToLower(c))
 		if d < max(len(word), len(c)) && (d < limit || d == limit && (!found || len(c) > len(best))) {
 			best, found, limit = c, true, d
 		}
@@ -41,9 +41,9 @@ func DidYouMean(word string, candidates []string, otherwise string) string {
 	return "; " + otherwise
 }
 
-// distance is the number of bytes to insert, delete, change, or swap with their neighbour to make b of a. Words from outside are cut:
+// editDistance is the number of bytes to insert, delete, change, or swap with their neighbour to make b of a. Words from outside are cut:
 // none that is meant is longer.
-func distance(a, b string) int {
+func editDistance(a, b string) int {
 	a, b = a[:min(len(a), 64)], b[:min(len(b), 64)]
 	before, prev, row := make([]int, len(b)+1), make([]int, len(b)+1), make([]int, len(b)+1)
 	for j := range row {

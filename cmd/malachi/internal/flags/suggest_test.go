@@ -12,10 +12,10 @@ func TestNearest(t *testing.T) {
 			t.Errorf("%q: got %q, want %q", in, got, want)
 		}
 	}
-	if d := distance("kitten", "sitting"); d != 3 {
+	if d := editDistance("kitten", "sitting"); d != 3 {
 		t.Errorf("distance %d, want 3", d)
 	}
-	if d := distance("ab", "ba"); d != 1 {
+	if d := editDistance("ab", "ba"); d != 1 {
 		t.Errorf("distance of a swap is %d, want 1", d)
 	}
 }

@@ -40,7 +40,7 @@ func NewDoctor(std terminal.Streams) *cobra.Command {
 		if err := showFindings(std, out.Value, "", found); err != nil {
 			return err
 		}
-		return verdict("a broker cannot run well here", found)
+		return failOnFaults("a broker cannot run well here", found)
 	}
 	return cmd
 }
@@ -75,13 +75,13 @@ func newDoctorBucket(std terminal.Streams) *cobra.Command {
 		if cmd.Context().Err() != nil {
 			return exit.ErrInterrupted
 		}
-		return verdict("the bucket does not do what Malachi needs", found)
+		return failOnFaults("the bucket does not do what Malachi needs", found)
 	}
 	return cmd
 }
 
-// fewFiles is below what a broker with many clients or segments wants to open.
-const fewFiles = 65536
+// recommendedOpenFiles is below what a broker with many clients or segments wants to open.
+const recommendedOpenFiles = 65536
 
 func newDoctorLimits(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
@@ -93,18 +93,18 @@ func newDoctorLimits(std terminal.Streams) *cobra.Command {
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(*cobra.Command, []string) error {
-		return showFindings(std, out.Value, "", []doctor.Finding{openFiles()})
+		return showFindings(std, out.Value, "", []doctor.Finding{checkOpenFiles()})
 	}
 	return cmd
 }
 
-// openFiles is how much a broker may open.
-func openFiles() doctor.Finding {
+// checkOpenFiles is how much a broker may open.
+func checkOpenFiles() doctor.Finding {
 	n := vfs.Descriptors()
 	f := doctor.Finding{Check: "open files", Level: doctor.OK, Text: fmt.Sprintf("%d: up to %d clients, and %d open files of segments that are written", n, n/2, min(n/4, 4096))}
-	if n < fewFiles {
+	if n < recommendedOpenFiles {
 		f.Level = doctor.Warning
-		f.Text += fmt.Sprintf("; raise the hard limit to %d or more", fewFiles)
+		f.Text += fmt.Sprintf("; raise the hard limit to %d or more", recommendedOpenFiles)
 	}
 	return f
 }
@@ -127,8 +127,8 @@ func showFindings(std terminal.Streams, format, url string, found []doctor.Findi
 	return terminal.ShowJSON(std.Out, format, b)
 }
 
-// verdict is an error if there is a fault.
-func verdict(what string, found []doctor.Finding) error {
+// failOnFaults is an error if there is a fault.
+func failOnFaults(what string, found []doctor.Finding) error {
 	faults := 0
 	for _, f := range found {
 		if f.Level == doctor.Fault {

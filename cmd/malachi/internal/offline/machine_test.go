@@ -24,8 +24,8 @@ func TestSpaceAsTheBrokerSeesIt(t *testing.T) {
 		{60 * gib, 50 * gib, 100 * gib, doctor.Fault}, {60 * gib, 70 * gib, 100 * gib, doctor.Warning}, {1 << 20, 10 * gib, 100 * gib, doctor.OK},
 	} {
 		m := machine{cfg: broker.Config{DiskReserve: c.reserve}}
-		if m.space(c.free, c.total); m.found[0].Level != c.want {
-			t.Errorf("%+v: %+v", c, m.found)
+		if m.checkFreeSpace(c.free, c.total); m.findings[0].Level != c.want {
+			t.Errorf("%+v: %+v", c, m.findings)
 		}
 	}
 }
@@ -39,12 +39,12 @@ func TestFolderOfAnotherUser(t *testing.T) {
 	defer func() { _ = l.Close() }()
 	at := l.Addr().String()
 	m := machine{cfg: broker.Config{API: at, Ops: at, RPC: at, Raft: at, Gossip: at}}
-	if m.notAllowed("data folder", os.ErrPermission) {
+	if m.reportPermissionError("data folder", os.ErrPermission) {
 		t.Error("the disk of a folder that may not be used is measured")
 	}
-	m.ports()
-	if len(m.found) != 2 || m.found[0].Level != doctor.Fault || m.found[1].Level != doctor.Warning || strings.Contains(m.found[1].Text, "end what") {
-		t.Errorf("%+v", m.found)
+	m.checkPorts()
+	if len(m.findings) != 2 || m.findings[0].Level != doctor.Fault || m.findings[1].Level != doctor.Warning || strings.Contains(m.findings[1].Text, "end what") {
+		t.Errorf("%+v", m.findings)
 	}
 }
 
@@ -68,11 +68,11 @@ func TestHangingBroker(t *testing.T) {
 		ready, seed doctor.Level
 		text        string
 	}{{hangs, time.Millisecond, doctor.Fault, doctor.Warning, "nothing came"}, {answers, time.Minute, doctor.Warning, doctor.OK, "no leader"}} {
-		m := machine{cfg: broker.Config{Ops: c.at, Join: []string{c.at}}, patience: c.patience}
-		m.readiness(t.Context())
-		m.seeds(t.Context())
-		if len(m.found) != 2 || m.found[0].Level != c.ready || !strings.Contains(m.found[0].Text, c.text) || m.found[1].Level != c.seed {
-			t.Errorf("%+v", m.found)
+		m := machine{cfg: broker.Config{Ops: c.at, Join: []string{c.at}}, timeout: c.patience}
+		m.checkReadiness(t.Context())
+		m.checkSeeds(t.Context())
+		if len(m.findings) != 2 || m.findings[0].Level != c.ready || !strings.Contains(m.findings[0].Text, c.text) || m.findings[1].Level != c.seed {
+			t.Errorf("%+v", m.findings)
 		}
 	}
 }

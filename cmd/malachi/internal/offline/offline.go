@@ -30,16 +30,16 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// dataFolder is one that is looked at while no broker runs on it.
-type dataFolder struct {
+// lockedDataDir is one that is looked at while no broker runs on it.
+type lockedDataDir struct {
 	*vfs.OS
 	path string
 	lock io.Closer
 }
 
-// openFolder opens a data folder, and locks it, so that no broker starts on it meanwhile. It makes nothing: a path that is no data folder
+// openDataDir opens a data folder, and locks it, so that no broker starts on it meanwhile. It makes nothing: a path that is no data folder
 // gives errNothingHere. Errors beside: storage.ErrFolderRefused for one in use, of a newer format, or with a damaged marker.
-func openFolder(dir string) (_ *dataFolder, err error) {
+func openDataDir(dir string) (_ *lockedDataDir, err error) {
 	if dir == "" {
 		return nil, exit.Usage("name the data folder with --data")
 	}
@@ -60,7 +60,7 @@ func openFolder(dir string) (_ *dataFolder, err error) {
 	if _, err := datadir.Parse(marker); err != nil {
 		return nil, fmt.Errorf("data folder %s: %w", dir, err)
 	}
-	f := &dataFolder{path: dir}
+	f := &lockedDataDir{path: dir}
 	if f.OS, err = vfs.NewOS(dir); err != nil {
 		return nil, fmt.Errorf("open data folder: %w", err)
 	}
@@ -73,23 +73,23 @@ func openFolder(dir string) (_ *dataFolder, err error) {
 	return f, nil
 }
 
-// leave releases the folder.
-func (f *dataFolder) leave(err error) error { return errors.Join(err, f.lock.Close(), f.Close()) }
+// release releases the folder.
+func (f *lockedDataDir) release(err error) error { return errors.Join(err, f.lock.Close(), f.Close()) }
 
 // dataFlag adds --data.
 func dataFlag(cmd *cobra.Command, data *string) {
 	cmd.Flags().Var(flags.Path(data, ""), "data", "the data `FOLDER` of a broker that does not run (required)")
 }
 
-// ListFolder lists the segment files of one topic, or of all.
-func ListFolder(dir, topic string) (_ *v1.ListSegmentsResponse, err error) {
-	f, err := openFolder(dir)
+// ListDataDir lists the segment files of one topic, or of all.
+func ListDataDir(dir, topic string) (_ *v1.ListSegmentsResponse, err error) {
+	f, err := openDataDir(dir)
 	if err != nil {
 		return nil, err
 	}
-	defer func() { err = f.leave(err) }()
+	defer func() { err = f.release(err) }()
 	all := &v1.ListSegmentsResponse{}
-	if err := f.walk("segments", topic, all); err != nil {
+	if err := f.collectSegments("segments", topic, all); err != nil {
 		return nil, err
 	}
 	if len(all.GetSegments()) == 0 {
@@ -98,7 +98,7 @@ func ListFolder(dir, topic string) (_ *v1.ListSegmentsResponse, err error) {
 	return all, nil
 }
 
-func (f *dataFolder) walk(dir, topic string, all *v1.ListSegmentsResponse) error {
+func (f *lockedDataDir) collectSegments(dir, topic string, all *v1.ListSegmentsResponse) error {
 	entries, err := f.List(dir)
 	if vfs.IsNotExist(err) {
 		return nil
@@ -109,9 +109,9 @@ func (f *dataFolder) walk(dir, topic string, all *v1.ListSegmentsResponse) error
 	for _, e := range entries {
 		name := path.Join(dir, e.Name)
 		if e.Dir {
-			err = f.walk(name, topic, all)
+			err = f.collectSegments(name, topic, all)
 		} else if path.Ext(name) == ".seg" {
-			err = f.add(name, topic, all)
+			err = f.appendSegment(name, topic, all)
 		}
 		if err != nil {
 			return err
@@ -120,7 +120,7 @@ func (f *dataFolder) walk(dir, topic string, all *v1.ListSegmentsResponse) error
 	return nil
 }
 
-func (f *dataFolder) add(name, topic string, all *v1.ListSegmentsResponse) (err error) {
+func (f *lockedDataDir) appendSegment(name, topic string, all *v1.ListSegmentsResponse) (err error) {
 	file, err := f.Open(name)
 	if err != nil {
 		return fmt.Errorf("open %s: %w", name, err)
@@ -134,7 +134,7 @@ func (f *dataFolder) add(name, topic string, all *v1.ListSegmentsResponse) (err 
 		return nil
 	}
 	s := &v1.Segment{
-		Id: h.ID.String(), Range: h.ID.Range.String(), State: v1.Segment_OPEN, Base: uint64(h.Base), CreateTime: timestamppb.New(unix(h.CreateTime)),
+		Id: h.ID.String(), Range: h.ID.Range.String(), State: v1.Segment_OPEN, Base: uint64(h.Base), CreateTime: timestamppb.New(toTime(h.CreateTime)),
 	}
 	size, err := file.Size()
 	if err != nil {
@@ -148,7 +148,7 @@ func (f *dataFolder) add(name, topic string, all *v1.ListSegmentsResponse) (err 
 	return nil
 }
 
-func unix(t storage.Time) time.Time { return time.Unix(0, int64(t)) }
+func toTime(t storage.Time) time.Time { return time.Unix(0, int64(t)) }
 
 // NewSegmentVerify is malachi segment verify.
 func NewSegmentVerify(std terminal.Streams) *cobra.Command {
@@ -164,11 +164,11 @@ func NewSegmentVerify(std terminal.Streams) *cobra.Command {
 	dataFlag(cmd, &data)
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(*cobra.Command, []string) (err error) {
-		f, err := openFolder(data)
+		f, err := openDataDir(data)
 		if err != nil {
 			return err
 		}
-		defer func() { err = f.leave(err) }()
+		defer func() { err = f.release(err) }()
 		var each func(string, layout.Report)
 		if terminal.Is(std.Err) {
 			each = func(_ string, r layout.Report) {
@@ -235,11 +235,11 @@ func NewSegmentRebuild(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		f, err := openFolder(data)
+		f, err := openDataDir(data)
 		if err != nil {
 			return err
 		}
-		defer func() { err = f.leave(err) }()
+		defer func() { err = f.release(err) }()
 		done, err := layout.RebuildIndex(f, id)
 		switch {
 		case err != nil:
@@ -282,11 +282,11 @@ func NewSegmentDump(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		f, err := openFolder(data)
+		f, err := openDataDir(data)
 		if err != nil {
 			return err
 		}
-		defer func() { err = f.leave(err) }()
+		defer func() { err = f.release(err) }()
 		err = layout.Dump(f, id, func(p layout.Piece) error { return showPiece(std.Out, out.Value, p) })
 		if err != nil {
 			return offlineError(data, err)
@@ -329,7 +329,7 @@ func showPiece(w io.Writer, format string, p layout.Piece) error {
 }
 
 func pieceFields(p layout.Piece) (kind string, fields []field) {
-	stamp := func(t storage.Time) string { return unix(t).UTC().Format(time.RFC3339Nano) }
+	stamp := func(t storage.Time) string { return toTime(t).UTC().Format(time.RFC3339Nano) }
 	switch {
 	case p.Header != nil:
 		h := p.Header

@@ -66,7 +66,7 @@ func NewClusterRecover(std terminal.Streams) *cobra.Command {
 		var refused error
 		log := slog.New(slog.NewTextHandler(std.Err, &slog.HandlerOptions{Level: slog.LevelError}))
 		done, err := broker.Recover(cmd.Context(), cfg, log, ids, func(r broker.Recovery) bool {
-			tellRecovery(std.Out, r)
+			printRecoveryPlan(std.Out, r)
 			if len(r.Merged.Skipped) > 0 && !partial {
 				refused = errSkipped
 				return false
@@ -103,17 +103,17 @@ func recoverConfig(config, data string) (broker.Config, error) {
 			return cfg, err
 		}
 	}
-	f, err := openFolder(cfg.Data) // it says what is wrong with one that is none, and makes nothing
+	f, err := openDataDir(cfg.Data) // it says what is wrong with one that is none, and makes nothing
 	if err != nil {
 		return cfg, err
 	}
-	return cfg, f.leave(nil)
+	return cfg, f.release(nil)
 }
 
-// maxTold bounds how many hurt segments are listed.
-const maxTold = 20
+// maxListedSegments bounds how many hurt segments are listed.
+const maxListedSegments = 20
 
-func tellRecovery(out io.Writer, r broker.Recovery) {
+func printRecoveryPlan(out io.Writer, r broker.Recovery) {
 	terminal.Say(out, "cluster %s, as broker %s holds it: %s", r.Cluster, r.Broker, terminal.Count(r.Topics, "topic"))
 	brokers := func(what string, list []root.Broker) {
 		for _, b := range list {
@@ -139,10 +139,10 @@ func tellRecovery(out io.Writer, r broker.Recovery) {
 			return
 		}
 		terminal.Say(out, "%s %s:", terminal.Count(len(list), "segment"), what)
-		for _, a := range list[:min(len(list), maxTold)] {
+		for _, a := range list[:min(len(list), maxListedSegments)] {
 			terminal.Say(out, "  topic %s, segment %s", a.Topic, a.Segment)
 		}
-		if more := len(list) - maxTold; more > 0 {
+		if more := len(list) - maxListedSegments; more > 0 {
 			terminal.Say(out, "  and %d more", more)
 		}
 	}

@@ -47,8 +47,8 @@ type Setting struct {
 	Origin     string // the file, or a variable of the environment
 }
 
-// blame says which variables of the environment a fault speaks of, by key or by value; empty: none.
-func (c serverConfig) blame(fault string) string {
+// environmentHint says which variables of the environment a fault speaks of, by key or by value; empty: none.
+func (c serverConfig) environmentHint(fault string) string {
 	var names []string
 	for _, key := range slices.Sorted(maps.Keys(c.environ)) {
 		value := c.environ[key]
@@ -63,10 +63,10 @@ func (c serverConfig) blame(fault string) string {
 	return "; the environment sets " + strings.Join(names, " and ")
 }
 
-// startFault names the environment in the error of a start, where it may be the reason.
-func (c serverConfig) startFault(err error) error {
+// annotateStartError names the environment in the error of a start, where it may be the reason.
+func (c serverConfig) annotateStartError(err error) error {
 	if _, file := errors.AsType[*transport.FileError](err); file || errors.Is(err, broker.ErrPortInUse) {
-		if by := c.blame(err.Error()); by != "" {
+		if by := c.environmentHint(err.Error()); by != "" {
 			return fmt.Errorf("%w%s", err, by)
 		}
 	}
@@ -81,45 +81,45 @@ type setting struct {
 
 // settings are all keys there are.
 var settings = []setting{
-	{"data", filePath(func(c *serverConfig) *string { return &c.Data })},
-	{"raft_dir", filePath(func(c *serverConfig) *string { return &c.RaftDir })},
-	{"api", text(func(c *serverConfig) *string { return &c.API })},
-	{"ops", text(func(c *serverConfig) *string { return &c.Ops })},
-	{"rpc", text(func(c *serverConfig) *string { return &c.RPC })},
-	{"raft", text(func(c *serverConfig) *string { return &c.Raft })},
-	{"gossip", text(func(c *serverConfig) *string { return &c.Gossip })},
-	{"advertise", text(func(c *serverConfig) *string { return &c.Advertise })},
-	{"bootstrap", boolean(func(c *serverConfig) *bool { return &c.Bootstrap })},
-	{"bootstrap_expect", number(func(c *serverConfig) *int { return &c.BootstrapExpect })},
-	{"founders", list(func(c *serverConfig) *[]string { return &c.Founders })},
-	{"join", list(func(c *serverConfig) *[]string { return &c.Join })},
+	{"data", pathSetter(func(c *serverConfig) *string { return &c.Data })},
+	{"raft_dir", pathSetter(func(c *serverConfig) *string { return &c.RaftDir })},
+	{"api", stringSetter(func(c *serverConfig) *string { return &c.API })},
+	{"ops", stringSetter(func(c *serverConfig) *string { return &c.Ops })},
+	{"rpc", stringSetter(func(c *serverConfig) *string { return &c.RPC })},
+	{"raft", stringSetter(func(c *serverConfig) *string { return &c.Raft })},
+	{"gossip", stringSetter(func(c *serverConfig) *string { return &c.Gossip })},
+	{"advertise", stringSetter(func(c *serverConfig) *string { return &c.Advertise })},
+	{"bootstrap", boolSetter(func(c *serverConfig) *bool { return &c.Bootstrap })},
+	{"bootstrap_expect", intSetter(func(c *serverConfig) *int { return &c.BootstrapExpect })},
+	{"founders", listSetter(func(c *serverConfig) *[]string { return &c.Founders })},
+	{"join", listSetter(func(c *serverConfig) *[]string { return &c.Join })},
 	{"attributes", func(c *serverConfig, s string) (err error) {
 		c.Attributes, err = parseAttributes(strings.Split(s, ","))
 		return err
 	}},
-	{"tls_cert", filePath(func(c *serverConfig) *string { return &c.TLS.Cert })},
-	{"tls_key", filePath(func(c *serverConfig) *string { return &c.TLS.Key })},
-	{"tls_ca", filePath(func(c *serverConfig) *string { return &c.TLS.CA })},
-	{"gossip_keys", filePath(func(c *serverConfig) *string { return &c.GossipKeys })},
-	{"broker_names", list(func(c *serverConfig) *[]string { return &c.BrokerNames })},
-	{"insecure", boolean(func(c *serverConfig) *bool { return &c.Insecure })},
-	{"eager_heads", boolean(func(c *serverConfig) *bool { return &c.EagerHeads })},
-	{"vnodes", number(func(c *serverConfig) *int { return &c.Vnodes })},
-	{"election_timeout", duration(func(c *serverConfig) *time.Duration { return &c.ElectionTimeout })},
-	{"replace_after", duration(func(c *serverConfig) *time.Duration { return &c.ReplaceAfter })},
-	{"split_after", duration(func(c *serverConfig) *time.Duration { return &c.SplitAfter })},
-	{"segment_max_bytes", size(func(c *serverConfig, n uint64) { c.SegmentMaxBytes = int64(n) })},
-	{"segment_max_age", duration(func(c *serverConfig) *time.Duration { return &c.SegmentMaxAge })},
-	{"journal_file_bytes", size(func(c *serverConfig, n uint64) { c.JournalFileBytes = int64(n) })},
-	{"journal_max_bytes", size(func(c *serverConfig, n uint64) { c.JournalMaxBytes = int64(n) })},
-	{"disk_reserve", size(func(c *serverConfig, n uint64) { c.DiskReserve = n })},
-	{"bucket", text(func(c *serverConfig) *string { return &c.Bucket })},
-	{"allowed_buckets", list(func(c *serverConfig) *[]string { return &c.AllowedBuckets })},
-	{"allowed_origins", list(func(c *serverConfig) *[]string { return &c.AllowedOrigins })},
-	{"allowed_hosts", list(func(c *serverConfig) *[]string { return &c.AllowedHosts })},
-	{"producer_expiry", duration(func(c *serverConfig) *time.Duration { return &c.ProducerExpiry })},
-	{"delete_grace", duration(func(c *serverConfig) *time.Duration { return &c.DeleteGrace })},
-	{"drain_grace", duration(func(c *serverConfig) *time.Duration { return &c.DrainGrace })},
+	{"tls_cert", pathSetter(func(c *serverConfig) *string { return &c.TLS.Cert })},
+	{"tls_key", pathSetter(func(c *serverConfig) *string { return &c.TLS.Key })},
+	{"tls_ca", pathSetter(func(c *serverConfig) *string { return &c.TLS.CA })},
+	{"gossip_keys", pathSetter(func(c *serverConfig) *string { return &c.GossipKeys })},
+	{"broker_names", listSetter(func(c *serverConfig) *[]string { return &c.BrokerNames })},
+	{"insecure", boolSetter(func(c *serverConfig) *bool { return &c.Insecure })},
+	{"eager_heads", boolSetter(func(c *serverConfig) *bool { return &c.EagerHeads })},
+	{"vnodes", intSetter(func(c *serverConfig) *int { return &c.Vnodes })},
+	{"election_timeout", durationSetter(func(c *serverConfig) *time.Duration { return &c.ElectionTimeout })},
+	{"replace_after", durationSetter(func(c *serverConfig) *time.Duration { return &c.ReplaceAfter })},
+	{"split_after", durationSetter(func(c *serverConfig) *time.Duration { return &c.SplitAfter })},
+	{"segment_max_bytes", sizeSetter(func(c *serverConfig, n uint64) { c.SegmentMaxBytes = int64(n) })},
+	{"segment_max_age", durationSetter(func(c *serverConfig) *time.Duration { return &c.SegmentMaxAge })},
+	{"journal_file_bytes", sizeSetter(func(c *serverConfig, n uint64) { c.JournalFileBytes = int64(n) })},
+	{"journal_max_bytes", sizeSetter(func(c *serverConfig, n uint64) { c.JournalMaxBytes = int64(n) })},
+	{"disk_reserve", sizeSetter(func(c *serverConfig, n uint64) { c.DiskReserve = n })},
+	{"bucket", stringSetter(func(c *serverConfig) *string { return &c.Bucket })},
+	{"allowed_buckets", listSetter(func(c *serverConfig) *[]string { return &c.AllowedBuckets })},
+	{"allowed_origins", listSetter(func(c *serverConfig) *[]string { return &c.AllowedOrigins })},
+	{"allowed_hosts", listSetter(func(c *serverConfig) *[]string { return &c.AllowedHosts })},
+	{"producer_expiry", durationSetter(func(c *serverConfig) *time.Duration { return &c.ProducerExpiry })},
+	{"delete_grace", durationSetter(func(c *serverConfig) *time.Duration { return &c.DeleteGrace })},
+	{"drain_grace", durationSetter(func(c *serverConfig) *time.Duration { return &c.DrainGrace })},
 	{"otlp_endpoint", func(c *serverConfig, s string) error {
 		c.otel["OTEL_EXPORTER_OTLP_ENDPOINT"] = s
 		return telemetry.CheckEndpoint(s)
@@ -131,7 +131,7 @@ var settings = []setting{
 		}
 		return nil
 	}},
-	{"profiling", boolean(func(c *serverConfig) *bool { return &c.Profiling })},
+	{"profiling", boolSetter(func(c *serverConfig) *bool { return &c.Profiling })},
 	{"log_level", func(c *serverConfig, s string) error {
 		if err := c.logLevel.UnmarshalText([]byte(s)); err != nil {
 			return fmt.Errorf("want debug, info, warn or error")
@@ -140,10 +140,10 @@ var settings = []setting{
 	}},
 }
 
-// lists are the keys that take several values.
-var lists = []string{"founders", "join", "attributes", "allowed_buckets", "broker_names", "allowed_origins", "allowed_hosts"}
+// listKeys are the keys that take several values.
+var listKeys = []string{"founders", "join", "attributes", "allowed_buckets", "broker_names", "allowed_origins", "allowed_hosts"}
 
-func text(field func(*serverConfig) *string) func(*serverConfig, string) error {
+func stringSetter(field func(*serverConfig) *string) func(*serverConfig, string) error {
 	return func(c *serverConfig, s string) error {
 		if s == "" {
 			return fmt.Errorf("it is empty: leave the key out for the default")
@@ -153,17 +153,17 @@ func text(field func(*serverConfig) *string) func(*serverConfig, string) error {
 	}
 }
 
-func filePath(field func(*serverConfig) *string) func(*serverConfig, string) error {
+func pathSetter(field func(*serverConfig) *string) func(*serverConfig, string) error {
 	return func(c *serverConfig, s string) error {
 		s, err := files.Home(s)
 		if err != nil {
 			return err
 		}
-		return text(field)(c, s)
+		return stringSetter(field)(c, s)
 	}
 }
 
-func number(field func(*serverConfig) *int) func(*serverConfig, string) error {
+func intSetter(field func(*serverConfig) *int) func(*serverConfig, string) error {
 	return func(c *serverConfig, s string) error {
 		n, err := values.Count[int](s)
 		if err != nil || n < 1 {
@@ -174,7 +174,7 @@ func number(field func(*serverConfig) *int) func(*serverConfig, string) error {
 	}
 }
 
-func list(field func(*serverConfig) *[]string) func(*serverConfig, string) error {
+func listSetter(field func(*serverConfig) *[]string) func(*serverConfig, string) error {
 	return func(c *serverConfig, s string) error {
 		for word := range strings.SplitSeq(s, ",") {
 			if word = strings.TrimSpace(word); word != "" { // people leave a comma at the end
@@ -204,7 +204,7 @@ func parseAttributes(pairs []string) (map[string]string, error) {
 	return out, nil
 }
 
-func boolean(field func(*serverConfig) *bool) func(*serverConfig, string) error {
+func boolSetter(field func(*serverConfig) *bool) func(*serverConfig, string) error {
 	return func(c *serverConfig, s string) error {
 		switch strings.ToLower(s) {
 		case "true":
@@ -221,7 +221,7 @@ func boolean(field func(*serverConfig) *bool) func(*serverConfig, string) error 
 // errZero: the broker takes 0 as "not set", and a person who writes 0 hardly means the default.
 var errZero = fmt.Errorf("0 is not a value: leave the key out for the default")
 
-func duration(field func(*serverConfig) *time.Duration) func(*serverConfig, string) error {
+func durationSetter(field func(*serverConfig) *time.Duration) func(*serverConfig, string) error {
 	return func(c *serverConfig, s string) error {
 		d, err := values.Duration(s)
 		switch {
@@ -235,7 +235,7 @@ func duration(field func(*serverConfig) *time.Duration) func(*serverConfig, stri
 	}
 }
 
-func size(set func(*serverConfig, uint64)) func(*serverConfig, string) error {
+func sizeSetter(set func(*serverConfig, uint64)) func(*serverConfig, string) error {
 	return func(c *serverConfig, s string) error {
 		n, err := values.Size(s)
 		switch {
@@ -285,8 +285,8 @@ func loadConfig(path string, environ []string) (serverConfig, error) {
 			}
 			continue
 		}
-		word, ok := scalar(value)
-		if _, several := value.([]any); several && !slices.Contains(lists, s.key) {
+		word, ok := flattenValue(value)
+		if _, several := value.([]any); several && !slices.Contains(listKeys, s.key) {
 			ok = false
 		}
 		if !ok {
@@ -304,7 +304,7 @@ func loadConfig(path string, environ []string) (serverConfig, error) {
 	}
 	if err := cfg.Validate(); err != nil {
 		for _, line := range strings.Split(err.Error(), "\n") {
-			bad.Add("%s%s", strings.TrimSuffix(line, ": "+storage.ErrInvalid.Error()), cfg.blame(line))
+			bad.Add("%s%s", strings.TrimSuffix(line, ": "+storage.ErrInvalid.Error()), cfg.environmentHint(line))
 		}
 	}
 	if len(bad.List) > 0 {
@@ -373,15 +373,15 @@ func readEnv(environ []string, names []string, bad *exit.Faults) (map[string]any
 	return m, nil
 }
 
-// scalar is a value as the text that a person wrote, a list with commas between; false for maps.
-func scalar(v any) (string, bool) {
+// flattenValue is a value as the text that a person wrote, a list with commas between; false for maps.
+func flattenValue(v any) (string, bool) {
 	switch v := v.(type) {
 	case string:
-		return unquoted(v), true
+		return trimQuotes(v), true
 	case []any:
 		var words []string
 		for _, e := range v {
-			word, ok := scalar(e)
+			word, ok := flattenValue(e)
 			if !ok || strings.Contains(word, ",") {
 				return "", false
 			}

@@ -25,7 +25,7 @@ func (yamlText) Marshal(map[string]any) ([]byte, error) { return nil, errors.Err
 
 // Unmarshal reads one document of keys and values.
 func (yamlText) Unmarshal(b []byte) (map[string]any, error) {
-	b, err := typedText(b)
+	b, err := normalizeText(b)
 	if err != nil {
 		return nil, err
 	}
@@ -51,17 +51,17 @@ func (yamlText) Unmarshal(b []byte) (map[string]any, error) {
 	out := map[string]any{}
 	for key, n := range nodes {
 		if key == "attributes" && n.Kind == yaml.MappingNode {
-			n = pairs(n.Content)
+			n = mapToPairList(n.Content)
 		}
-		if out[key], err = written(&n); err != nil {
+		if out[key], err = literalValue(&n); err != nil {
 			return nil, err
 		}
 	}
 	return out, nil
 }
 
-// pairs makes the list [zone=a] of the keys and values of a map.
-func pairs(words []*yaml.Node) yaml.Node {
+// mapToPairList makes the list [zone=a] of the keys and values of a map.
+func mapToPairList(words []*yaml.Node) yaml.Node {
 	list := yaml.Node{Kind: yaml.SequenceNode}
 	for i := 0; i+1 < len(words); i += 2 {
 		list.Content = append(list.Content, &yaml.Node{Kind: yaml.ScalarNode, Value: words[i].Value + "=" + words[i+1].Value})
@@ -69,8 +69,8 @@ func pairs(words []*yaml.Node) yaml.Node {
 	return list
 }
 
-// typedText is the file in UTF-8, with blanks where YAML does not take what looks like them.
-func typedText(b []byte) ([]byte, error) {
+// normalizeText is the file in UTF-8, with blanks where YAML does not take what looks like them.
+func normalizeText(b []byte) ([]byte, error) {
 	b, _, err := transform.Bytes(unicode.BOMOverride(transform.Nop), b)
 	if err != nil {
 		return nil, err
@@ -83,8 +83,8 @@ func typedText(b []byte) ([]byte, error) {
 	return []byte(strings.NewReplacer("\t", "  ", "\u00a0", " ", "\u202f", " ").Replace(string(b))), nil
 }
 
-// written is a value as text, a list of such, nil, or a map.
-func written(n *yaml.Node) (any, error) {
+// literalValue is a value as text, a list of such, nil, or a map.
+func literalValue(n *yaml.Node) (any, error) {
 	if n.Kind == yaml.AliasNode {
 		n = n.Alias
 	}
@@ -92,7 +92,7 @@ func written(n *yaml.Node) (any, error) {
 	case n.Kind == yaml.SequenceNode:
 		list := []any{}
 		for _, e := range n.Content {
-			v, err := written(e)
+			v, err := literalValue(e)
 			if err != nil {
 				return nil, err
 			}
@@ -114,8 +114,8 @@ func written(n *yaml.Node) (any, error) {
 // quotes are those that people type, or that text programs make of them.
 var quotes = []string{`""`, `''`, "“”", "„“", "‘’", "«»"}
 
-// unquoted is a value without blanks and quotes around it. Variables from a file of Docker's keep theirs.
-func unquoted(s string) string {
+// trimQuotes is a value without blanks and quotes around it. Variables from a file of Docker's keep theirs.
+func trimQuotes(s string) string {
 	s = strings.TrimSpace(s)
 	for _, pair := range quotes {
 		first, size := utf8.DecodeRuneInString(pair)

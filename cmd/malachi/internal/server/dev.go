@@ -31,8 +31,8 @@ type devFlags struct {
 	hosts                                       []string
 }
 
-// devNodesFolder holds the folders of the nodes: a single broker's data folder must not be touched by a cluster.
-const devNodesFolder = "malachi-nodes"
+// devNodesDir holds the folders of the nodes: a single broker's data folder must not be touched by a cluster.
+const devNodesDir = "malachi-nodes"
 
 func newDev(std terminal.Streams, version string) *cobra.Command {
 	f := devFlags{version: version}
@@ -48,13 +48,13 @@ func newDev(std terminal.Streams, version string) *cobra.Command {
 		Args:    flags.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if f.nodes != 1 && !cmd.Flags().Changed("data") {
-				f.data = devNodesFolder
+				f.data = devNodesDir
 			}
-			return dev(cmd.Context(), f, std)
+			return runDev(cmd.Context(), f, std)
 		},
 	}
 	fl := cmd.Flags()
-	fl.Var(flags.Path(&f.data, "malachi-data"), "data", "data folder; made if missing; with --nodes the default is "+devNodesFolder)
+	fl.Var(flags.Path(&f.data, "malachi-data"), "data", "data folder; made if missing; with --nodes the default is "+devNodesDir)
 	fl.StringVar(&f.api, "api", "127.0.0.1:4040", "address of the public API; port 0 takes a free one")
 	fl.StringVar(&f.ops, "ops", "", "address of the operations port (default: the port after the API's); port 0 takes a free one")
 	fl.Var(flags.Path(&f.readyFile, ""), "ready-file", "write where the broker listens to this `FILE` once it serves")
@@ -65,9 +65,9 @@ func newDev(std terminal.Streams, version string) *cobra.Command {
 	return cmd
 }
 
-// beside is the address some ports after another; after a free port (0) comes a free port.
-func beside(addr string, by int) (string, error) {
-	host, port, err := net.SplitHostPort(loopback(addr))
+// offsetPort is the address some ports after another; after a free port (0) comes a free port.
+func offsetPort(addr string, by int) (string, error) {
+	host, port, err := net.SplitHostPort(defaultToLoopback(addr))
 	n, perr := strconv.Atoi(port)
 	switch {
 	case err != nil || perr != nil || n < 0 || n+by > 65535:
@@ -78,15 +78,15 @@ func beside(addr string, by int) (string, error) {
 	return net.JoinHostPort(host, strconv.Itoa(n+by)), nil
 }
 
-// loopback fills in the host of ":port": dev never listens beyond this machine.
-func loopback(addr string) string {
+// defaultToLoopback fills in the host of ":port": dev never listens beyond this machine.
+func defaultToLoopback(addr string) string {
 	if strings.HasPrefix(addr, ":") {
 		return "127.0.0.1" + addr
 	}
 	return addr
 }
 
-func dev(ctx context.Context, f devFlags, std terminal.Streams) error {
+func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 	level, err := parseLevel(f.logLevel)
 	if err != nil {
 		return err
@@ -95,11 +95,11 @@ func dev(ctx context.Context, f devFlags, std terminal.Streams) error {
 		return exit.Usage("--data is empty: name a folder")
 	}
 	if f.ops == "" {
-		if f.ops, err = beside(f.api, 1); err != nil {
+		if f.ops, err = offsetPort(f.api, 1); err != nil {
 			return err
 		}
 	}
-	for _, addr := range []string{loopback(f.api), loopback(f.ops)} {
+	for _, addr := range []string{defaultToLoopback(f.api), defaultToLoopback(f.ops)} {
 		if host, _, err := net.SplitHostPort(addr); err == nil && !transport.IsLoopback(host) {
 			return exit.Usage("%s: dev serves only loopback; for others use malachi server", addr)
 		}
@@ -108,16 +108,16 @@ func dev(ctx context.Context, f devFlags, std terminal.Streams) error {
 		if f.nodes < 3 || f.nodes > 9 {
 			return exit.Usage("--nodes %d: want 1, or 3 to 9", f.nodes)
 		}
-		return devCluster(ctx, f, std)
+		return runDevCluster(ctx, f, std)
 	}
 	return launch{
 		cfg: broker.Config{
-			Data: f.data, API: loopback(f.api), Ops: loopback(f.ops), RPC: "127.0.0.1:0", Raft: "127.0.0.1:0", Gossip: "127.0.0.1:0", Bootstrap: true, Vnodes: 4,
+			Data: f.data, API: defaultToLoopback(f.api), Ops: defaultToLoopback(f.ops), RPC: "127.0.0.1:0", Raft: "127.0.0.1:0", Gossip: "127.0.0.1:0", Bootstrap: true, Vnodes: 4,
 			ElectionTimeout: 200 * time.Millisecond, DiskReserve: 64 << 20, Version: f.version, Bucket: f.bucketURL(), AllowedHosts: f.hosts,
 		},
 		level: level, readyFile: f.readyFile,
-		restart: func(b *broker.Broker) string { return f.restart(b) },
-		greet:   func(b *broker.Broker) { f.greet(b, std) },
+		restart: func(b *broker.Broker) string { return f.restartCommand(b) },
+		greet:   func(b *broker.Broker) { f.printGreeting(b, std) },
 	}.run(ctx, std)
 }
 
@@ -135,8 +135,8 @@ func (f devFlags) bucketURL() string {
 	return f.bucket
 }
 
-// restart starts this broker again, from any folder, on the same data and ports.
-func (f devFlags) restart(b *broker.Broker) string {
+// restartCommand starts this broker again, from any folder, on the same data and ports.
+func (f devFlags) restartCommand(b *broker.Broker) string {
 	words := []string{files.Program(), "dev", "--data", files.Absolute(f.data), "--api", b.APIAddr(), "--ops", b.OpsAddr()}
 	if f.bucket != "" {
 		words = append(words, "--bucket", f.bucket)
@@ -153,8 +153,8 @@ func (f devFlags) restart(b *broker.Broker) string {
 	return terminal.Quote(words...)
 }
 
-// command is how a person calls this program: by its name if that finds it, else by its path.
-func command() string {
+// shellCommandName is how a person calls this program: by its name if that finds it, else by its path.
+func shellCommandName() string {
 	path := files.Program()
 	found, err := exec.LookPath("malachi")
 	if err != nil {
@@ -171,10 +171,10 @@ func command() string {
 // namedTopics is how many topics a greeting names.
 const namedTopics = 5
 
-// greet prints commands that work when pasted into a shell of this machine.
-func (f devFlags) greet(b *broker.Broker, std terminal.Streams) {
+// printGreeting prints commands that work when pasted into a shell of this machine.
+func (f devFlags) printGreeting(b *broker.Broker, std terminal.Streams) {
 	api, ops := "http://"+b.APIAddr(), "http://"+b.OpsAddr()
-	m := command()
+	m := shellCommandName()
 	if api != session.DefaultServer || os.Getenv("MALACHI_SERVER") != "" {
 		m += " --server " + api
 	}

@@ -11,7 +11,7 @@ import (
 func TestNodesOfTwoClustersHaveNoPortInCommon(t *testing.T) {
 	taken := map[string]string{}
 	for _, api := range []string{"127.0.0.1:4040", ":5050", "localhost:6000"} {
-		ops, err := beside(api, 1)
+		ops, err := offsetPort(api, 1)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -32,7 +32,7 @@ func TestNodesOfTwoClustersHaveNoPortInCommon(t *testing.T) {
 	if taken["4044"] == "" || taken["5251"] == "" || len(taken) != 45 {
 		t.Errorf("ports: %v", taken)
 	}
-	if _, err := beside("127.0.0.1:65535", 1); exit.Code(err) != exit.WrongUsage {
+	if _, err := offsetPort("127.0.0.1:65535", 1); exit.Code(err) != exit.WrongUsage {
 		t.Errorf("beyond the last port: %v", err)
 	}
 }

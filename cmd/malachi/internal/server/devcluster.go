@@ -35,8 +35,8 @@ type devNode struct {
 	err                         error
 }
 
-// devCluster runs one process per node, from a configuration file that it writes for each, until ctx ends or all have ended.
-func devCluster(ctx context.Context, f devFlags, std terminal.Streams) error {
+// runDevCluster runs one process per node, from a configuration file that it writes for each, until ctx ends or all have ended.
+func runDevCluster(ctx context.Context, f devFlags, std terminal.Streams) error {
 	// A child ends with the thread that started it: if this process dies, no broker is left behind.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
@@ -60,7 +60,7 @@ func devCluster(ctx context.Context, f devFlags, std terminal.Streams) error {
 		return err
 	}
 	defer func() {
-		if err := lock.free(); err != nil {
+		if err := lock.unlock(); err != nil {
 			terminal.Say(std.Err, "malachi dev: nodes that were started by hand go on: %v", err)
 			return
 		}
@@ -89,10 +89,10 @@ func devCluster(ctx context.Context, f devFlags, std terminal.Streams) error {
 func planNodes(f devFlags) ([]*devNode, error) {
 	var nodes []*devNode
 	var founders []string
-	first := []string{loopback(f.api), loopback(f.ops), "", "", ""} // of node 1
+	first := []string{defaultToLoopback(f.api), defaultToLoopback(f.ops), "", "", ""} // of node 1
 	for i := 2; i < len(first); i++ {
 		var err error
-		if first[i], err = beside(f.api, i); err != nil {
+		if first[i], err = offsetPort(f.api, i); err != nil {
 			return nil, err
 		}
 	}
@@ -102,7 +102,7 @@ func planNodes(f devFlags) ([]*devNode, error) {
 		n.config, n.ready, n.log = n.folder+".yaml", n.folder+".ready", n.folder+".log"
 		for j, to := range []*string{&n.api, &n.ops, &n.rpc, &n.raft, &n.gossip} {
 			var err error
-			if *to, err = shifted(first[j], 100*i); err != nil {
+			if *to, err = nodeAddress(first[j], 100*i); err != nil {
 				return nil, err
 			}
 		}
@@ -128,8 +128,8 @@ func planNodes(f devFlags) ([]*devNode, error) {
 	return nodes, nil
 }
 
-// shifted is an address with its port moved up; port 0 becomes one that is free now.
-func shifted(addr string, by int) (string, error) {
+// nodeAddress is an address with its port moved up; port 0 becomes one that is free now.
+func nodeAddress(addr string, by int) (string, error) {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
 		return "", exit.Usage("address %q: want host:port", addr)
@@ -153,7 +153,7 @@ func (n *devNode) start(std terminal.Streams) error {
 		return err
 	}
 	n.cmd = exec.Command(files.Program(), "server", "--config", n.config, "--ready-file", n.ready)
-	out := &prefixed{w: std.Err, prefix: fmt.Sprintf("node%d | ", n.number)}
+	out := &prefixWriter{w: std.Err, prefix: fmt.Sprintf("node%d | ", n.number)}
 	n.cmd.Stdout, n.cmd.Stderr = out, out
 	n.cmd.SysProcAttr = process.Apart(syscall.SIGTERM)
 	for _, v := range os.Environ() {
@@ -171,8 +171,8 @@ func (n *devNode) start(std terminal.Streams) error {
 	return nil
 }
 
-// prefixed puts the node's name before each line.
-type prefixed struct {
+// prefixWriter puts the node's name before each line.
+type prefixWriter struct {
 	mu     sync.Mutex
 	w      interface{ Write([]byte) (int, error) }
 	prefix string
@@ -180,7 +180,7 @@ type prefixed struct {
 }
 
 // Write implements io.Writer.
-func (p *prefixed) Write(b []byte) (int, error) {
+func (p *prefixWriter) Write(b []byte) (int, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.line = append(p.line, b...)
@@ -216,7 +216,7 @@ func awaitNodes(ctx context.Context, nodes []*devNode, lock string) ([]process.N
 			case <-ctx.Done():
 				return nil, nil
 			case <-n.exited:
-				return nil, fmt.Errorf("node %d ended before it served: %w", n.number, exitOf(n.err))
+				return nil, fmt.Errorf("node %d ended before it served: %w", n.number, exitStatus(n.err))
 			case <-tick.C:
 			}
 		}
@@ -224,8 +224,8 @@ func awaitNodes(ctx context.Context, nodes []*devNode, lock string) ([]process.N
 	return all, nil
 }
 
-// exitOf passes the child's exit code on.
-func exitOf(err error) error {
+// exitStatus passes the child's exit code on.
+func exitStatus(err error) error {
 	if err == nil {
 		return errors.New("exit code 0")
 	}
@@ -241,7 +241,7 @@ func greetCluster(ready []process.Node, f devFlags, std terminal.Streams) {
 	for _, n := range ready {
 		terminal.Say(std.Err, "  %s", n.Restart)
 	}
-	m := command()
+	m := shellCommandName()
 	var servers []string
 	for _, n := range ready {
 		servers = append(servers, strings.TrimPrefix(n.API, "http://"))
@@ -271,12 +271,12 @@ func watchNodes(ctx context.Context, nodes []*devNode, std terminal.Streams) err
 		case <-ctx.Done():
 			return nil
 		case n := <-ended:
-			terminal.Say(std.Err, "malachi dev: node %d has ended (%v)", n.number, exitOf(n.err))
+			terminal.Say(std.Err, "malachi dev: node %d has ended (%v)", n.number, exitStatus(n.err))
 		}
 	}
-	tick := time.NewTicker(againPause)
+	tick := time.NewTicker(restartDelay)
 	defer tick.Stop()
-	for slices.ContainsFunc(nodes, func(n *devNode) bool { return n.lives(ctx) }) {
+	for slices.ContainsFunc(nodes, func(n *devNode) bool { return n.isAlive(ctx) }) {
 		select {
 		case <-ctx.Done():
 			return nil
@@ -286,9 +286,9 @@ func watchNodes(ctx context.Context, nodes []*devNode, std terminal.Streams) err
 	return errors.New("all nodes have ended")
 }
 
-// lives asks the node's operations port, whoever has started it.
-func (n *devNode) lives(ctx context.Context) bool {
-	ctx, cancel := context.WithTimeout(ctx, againPause)
+// isAlive asks the node's operations port, whoever has started it.
+func (n *devNode) isAlive(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, restartDelay)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+n.ops+"/livez", nil)
 	if err != nil {

@@ -31,8 +31,8 @@ func openDevLock(path string) (*devLock, error) {
 	return &devLock{f}, nil
 }
 
-// take locks the file with syscall.LOCK_EX or LOCK_SH; with LOCK_NB too it is errHeld instead of a wait.
-func (l *devLock) take(how int) error {
+// flock locks the file with syscall.LOCK_EX or LOCK_SH; with LOCK_NB too it is errHeld instead of a wait.
+func (l *devLock) flock(how int) error {
 	for {
 		err := syscall.Flock(int(l.file.Fd()), how)
 		switch {
@@ -51,45 +51,45 @@ func lockDev(folder string) (*devLock, error) {
 	if err != nil {
 		return nil, fmt.Errorf("lock the nodes' folder: %w", err)
 	}
-	if err := l.take(syscall.LOCK_EX | syscall.LOCK_NB); err != nil {
+	if err := l.flock(syscall.LOCK_EX | syscall.LOCK_NB); err != nil {
 		return nil, errors.Join(fmt.Errorf("%w: nodes run on %s, of another malachi dev or started by hand", storage.ErrDataDirRefused, files.Absolute(folder)), l.file.Close())
 	}
 	return l, nil
 }
 
-// endPatience is how long dev waits for the nodes that were started by hand: longer than a drain takes.
-const endPatience = 15 * time.Second
+// nodeExitTimeout is how long dev waits for the nodes that were started by hand: longer than a drain takes.
+const nodeExitTimeout = 15 * time.Second
 
-// free tells the nodes that were started by hand to end.
-func (l *devLock) free() error { return l.take(syscall.LOCK_UN) }
+// unlock tells the nodes that were started by hand to end.
+func (l *devLock) unlock() error { return l.flock(syscall.LOCK_UN) }
 
 // awaitOthers returns when no node that was started by hand runs any more.
 func (l *devLock) awaitOthers(std terminal.Streams) {
 	ended := make(chan error, 1)
-	go func() { ended <- l.take(syscall.LOCK_EX) }() // it ends with the process
+	go func() { ended <- l.flock(syscall.LOCK_EX) }() // it ends with the process
 	select {
 	case err := <-ended:
 		if err != nil {
 			terminal.Say(std.Err, "malachi dev: whether nodes that were started by hand have ended is not known: %v", err)
 		}
-	case <-time.After(endPatience):
+	case <-time.After(nodeExitTimeout):
 		terminal.Say(std.Err, "malachi dev: a node that was started by hand still runs")
 	}
 }
 
-// endWith returns a context that also ends when whoever holds the lock does.
-func endWith(ctx context.Context, path string, std terminal.Streams) (context.Context, error) {
+// cancelOnUnlock returns a context that also ends when whoever holds the lock does.
+func cancelOnUnlock(ctx context.Context, path string, std terminal.Streams) (context.Context, error) {
 	l, err := openDevLock(path)
 	if err != nil {
 		return nil, fmt.Errorf("--end-with: %w", err)
 	}
-	if l.take(syscall.LOCK_SH|syscall.LOCK_NB) == nil {
+	if l.flock(syscall.LOCK_SH|syscall.LOCK_NB) == nil {
 		terminal.Say(std.Err, "malachi dev does not run any more: this node runs until Ctrl-C")
 		return ctx, nil
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	go func() { // it ends with the process: nothing else ends a wait for a lock
-		if err := l.take(syscall.LOCK_SH); err == nil {
+		if err := l.flock(syscall.LOCK_SH); err == nil {
 			terminal.Say(std.Err, "malachi dev has ended, and this node with it")
 		}
 		cancel()

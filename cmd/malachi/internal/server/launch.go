@@ -18,8 +18,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// readyEvery is how often a starting broker is asked whether it serves.
-const readyEvery = 5 * time.Millisecond
+// readyPollInterval is how often a starting broker is asked whether it serves.
+const readyPollInterval = 5 * time.Millisecond
 
 // launch is one run of a broker.
 type launch struct {
@@ -32,12 +32,12 @@ type launch struct {
 	greet func(*broker.Broker)
 }
 
-// againPause is between two runs of a broker that starts again by itself.
-const againPause = time.Second
+// restartDelay is between two runs of a broker that starts again by itself.
+const restartDelay = time.Second
 
 // run serves until ctx ends or the broker fails. One that has to start again does so here, on the addresses that it had.
 func (l launch) run(ctx context.Context, std terminal.Streams) error {
-	roomyHeap()
+	tuneGC()
 	log := slog.New(slog.NewTextHandler(std.Err, &slog.HandlerOptions{Level: l.level, ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
 		if err, ok := a.Value.Any().(error); ok {
 			a.Value = slog.StringValue(storage.Text(err))
@@ -45,7 +45,7 @@ func (l launch) run(ctx context.Context, std terminal.Streams) error {
 		return a
 	}}))
 	for {
-		b, err := l.once(ctx, log)
+		b, err := l.runOnce(ctx, log)
 		if b != nil && errors.Is(err, broker.ErrRemoved) { // as ordered: nothing that a restart could mend
 			terminal.Say(std.Err, "broker %s was removed from its cluster, as ordered: it has ended. To let this machine join again, empty its data folder %s first.", b.ID(), files.Absolute(l.cfg.Data))
 			return nil
@@ -55,14 +55,14 @@ func (l launch) run(ctx context.Context, std terminal.Streams) error {
 		}
 		log.Warn("the broker starts again", "because", err)
 		l.cfg = b.SameAddresses(l.cfg)
-		if pause.For(ctx, againPause) != nil {
+		if pause.For(ctx, restartDelay) != nil {
 			return nil
 		}
 	}
 }
 
-// once is one run.
-func (l launch) once(ctx context.Context, log *slog.Logger) (*broker.Broker, error) {
+// runOnce is one run.
+func (l launch) runOnce(ctx context.Context, log *slog.Logger) (*broker.Broker, error) {
 	// An old ready file would tell whoever waits for it about a process that is gone.
 	if l.readyFile != "" {
 		if err := os.Remove(l.readyFile); err != nil && !errors.Is(err, os.ErrNotExist) {
@@ -83,13 +83,13 @@ func (l launch) once(ctx context.Context, log *slog.Logger) (*broker.Broker, err
 	defer stop()
 	done := make(chan error, 1)
 	go func() { done <- b.Run(ctx) }()
-	err = l.announce(ctx, b, done)
+	err = l.announceReady(ctx, b, done)
 	if err != nil {
 		stop()
 	}
 	select {
 	case <-ctx.Done():
-		if err := notify(context.WithoutCancel(ctx), stateStopping); err != nil {
+		if err := notifySystemd(context.WithoutCancel(ctx), stateStopping); err != nil {
 			log.Warn("the service manager does not know that the broker drains", "error", err)
 		}
 		return b, errors.Join(err, <-done)
@@ -98,9 +98,9 @@ func (l launch) once(ctx context.Context, log *slog.Logger) (*broker.Broker, err
 	}
 }
 
-// announce waits until the broker serves and tells it, the service manager too. done is left to the caller.
-func (l launch) announce(ctx context.Context, b *broker.Broker, done chan error) error {
-	tick := time.NewTicker(readyEvery)
+// announceReady waits until the broker serves and tells it, the service manager too. done is left to the caller.
+func (l launch) announceReady(ctx context.Context, b *broker.Broker, done chan error) error {
+	tick := time.NewTicker(readyPollInterval)
 	defer tick.Stop()
 	for err := b.Ready(); err != nil && !errors.Is(err, storage.ErrDiskFull); err = b.Ready() { // with a full disk it serves what there is
 		select {
@@ -117,7 +117,7 @@ func (l launch) announce(ctx context.Context, b *broker.Broker, done chan error)
 			return fmt.Errorf("write ready file: %w", err)
 		}
 	}
-	if err := notify(ctx, stateReady); err != nil { // it would wait for ever, or end a broker that serves
+	if err := notifySystemd(ctx, stateReady); err != nil { // it would wait for ever, or end a broker that serves
 		return err
 	}
 	if l.greet != nil {

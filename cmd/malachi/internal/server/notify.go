@@ -14,8 +14,8 @@ const (
 	stateStopping = "STOPPING=1\nSTATUS=drains"
 )
 
-// notify tells the service manager that has started this process how it is. Without one, as $NOTIFY_SOCKET says, it does nothing.
-func notify(ctx context.Context, state string) error {
+// notifySystemd tells the service manager that has started this process how it is. Without one, as $NOTIFY_SOCKET says, it does nothing.
+func notifySystemd(ctx context.Context, state string) error {
 	path := os.Getenv("NOTIFY_SOCKET")
 	if path == "" {
 		return nil

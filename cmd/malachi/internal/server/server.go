@@ -52,7 +52,7 @@ func newServer(std terminal.Streams, version string) *cobra.Command {
 		cfg.Version = version
 		if check {
 			if err := cfg.Check(cmd.Context()); err != nil {
-				return cfg.startFault(err)
+				return cfg.annotateStartError(err)
 			}
 			terminal.Say(std.Err, "configuration is valid")
 			return nil
@@ -66,13 +66,13 @@ func newServer(std terminal.Streams, version string) *cobra.Command {
 		}
 		ctx := cmd.Context()
 		if end != "" {
-			if ctx, err = endWith(ctx, end, std); err != nil {
+			if ctx, err = cancelOnUnlock(ctx, end, std); err != nil {
 				return err
 			}
 		}
-		return cfg.startFault(launch{
+		return cfg.annotateStartError(launch{
 			cfg: cfg.Config, level: cfg.logLevel, readyFile: readyFile,
-			restart: func(b *broker.Broker) string { return restartServer(config, readyFile, b) },
+			restart: func(b *broker.Broker) string { return serverRestartCommand(config, readyFile, b) },
 			greet: func(b *broker.Broker) {
 				api, ops := b.URLs()
 				terminal.Say(std.Err, "malachi %s serves %s on %s, operations on %s, in cluster %s", version, files.Absolute(cfg.Data), api, ops, b.Cluster())
@@ -82,8 +82,8 @@ func newServer(std terminal.Streams, version string) *cobra.Command {
 	return cmd
 }
 
-// restartServer starts this broker again on the same data and ports, with the variables that it was started with.
-func restartServer(config, readyFile string, b *broker.Broker) string {
+// serverRestartCommand starts this broker again on the same data and ports, with the variables that it was started with.
+func serverRestartCommand(config, readyFile string, b *broker.Broker) string {
 	words := []string{"env"}
 	for _, v := range os.Environ() {
 		key, _, _ := strings.Cut(strings.TrimPrefix(v, envPrefix), "=")

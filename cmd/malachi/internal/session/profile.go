@@ -73,14 +73,14 @@ func NewProfile(std terminal.Streams) *cobra.Command {
 		Use: "set NAME", Short: "Keep the --server and --tls-ca of this command under a name", Args: flags.OneArg("profile"),
 		Example: "  malachi profile set production --server broker1,broker2 --tls-ca ca.pem",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			at := place{cmd.Flags().Lookup("server").Value.String(), cmd.Flags().Lookup("tls-ca").Value.String(), "--server"}
+			at := target{cmd.Flags().Lookup("server").Value.String(), cmd.Flags().Lookup("tls-ca").Value.String(), "--server"}
 			if !cmd.Flags().Changed("server") {
 				return exit.Usage("name the brokers with --server")
 			}
 			if _, err := at.urls(); err != nil {
 				return err
 			}
-			if _, err := at.security(); err != nil {
+			if _, err := at.tlsConfig(); err != nil {
 				return err
 			}
 			p := clusterProfile{Server: at.servers}

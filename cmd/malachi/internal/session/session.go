@@ -44,50 +44,50 @@ const (
 	LongCall = 12 * time.Hour
 )
 
-// Given is a flag of every command, else its environment variable, else empty.
-func Given(cmd *cobra.Command, flag, variable string) (value, source string) {
+// FlagOrEnv is a flag of every command, else its environment variable, else empty.
+func FlagOrEnv(cmd *cobra.Command, flag, variable string) (value, source string) {
 	if f := cmd.Flags().Lookup(flag); f != nil && f.Changed {
 		return f.Value.String(), "--" + flag
 	}
 	return os.Getenv(variable), variable
 }
 
-// place is where a command finds its cluster.
-type place struct {
+// target is where a command finds its cluster.
+type target struct {
 	servers, ca string
 	source      string // who says so
 }
 
-// placeOf asks, in this order: --profile, --server, MALACHI_SERVER, MALACHI_PROFILE, the profile in use. --tls-ca counts with each of them, MALACHI_TLS_CA with
+// resolveTarget asks, in this order: --profile, --server, MALACHI_SERVER, MALACHI_PROFILE, the profile in use. --tls-ca counts with each of them, MALACHI_TLS_CA with
 // none that a profile gives.
-func placeOf(cmd *cobra.Command) (place, error) {
+func resolveTarget(cmd *cobra.Command) (target, error) {
 	flag := func(name string) string {
-		value, _ := Given(cmd, name, "")
+		value, _ := FlagOrEnv(cmd, name, "")
 		return value
 	}
-	server, source := Given(cmd, "server", "MALACHI_SERVER")
+	server, source := FlagOrEnv(cmd, "server", "MALACHI_SERVER")
 	name := flag("profile")
 	if name == "" && (source == "--server" || strings.TrimSpace(server) != "") {
-		ca, _ := Given(cmd, "tls-ca", CAVariable)
-		return place{server, ca, source}, nil
+		ca, _ := FlagOrEnv(cmd, "tls-ca", CAVariable)
+		return target{server, ca, source}, nil
 	}
 	all, err := readProfiles()
 	if err != nil {
-		return place{}, err
+		return target{}, err
 	}
 	if name = cmp.Or(name, os.Getenv("MALACHI_PROFILE"), all.Current); name == "" {
-		ca, _ := Given(cmd, "tls-ca", CAVariable)
-		return place{strings.TrimPrefix(DefaultServer, "http://"), ca, source}, nil
+		ca, _ := FlagOrEnv(cmd, "tls-ca", CAVariable)
+		return target{strings.TrimPrefix(DefaultServer, "http://"), ca, source}, nil
 	}
 	p, err := all.find(name)
 	if err != nil {
-		return place{}, err
+		return target{}, err
 	}
-	return place{cmp.Or(flag("server"), p.Server), cmp.Or(flag("tls-ca"), p.CA), "profile " + name}, nil
+	return target{cmp.Or(flag("server"), p.Server), cmp.Or(flag("tls-ca"), p.CA), "profile " + name}, nil
 }
 
 // urls are the base URLs of the brokers that a command may talk to.
-func (at place) urls() ([]string, error) {
+func (at target) urls() ([]string, error) {
 	scheme, list, source := "http", at.servers, at.source
 	if at.ca != "" {
 		scheme = "https"
@@ -108,8 +108,8 @@ func (at place) urls() ([]string, error) {
 // CAVariable is also the server's for its authorities: in a broker's own environment its commands find it without being told.
 const CAVariable = "MALACHI_TLS_CA"
 
-// security is how https:// servers are called; nil: with the authorities that this machine knows.
-func (at place) security() (*tls.Config, error) {
+// tlsConfig is how https:// servers are called; nil: with the authorities that this machine knows.
+func (at target) tlsConfig() (*tls.Config, error) {
 	if at.ca == "" {
 		return nil, nil
 	}
@@ -141,7 +141,7 @@ type Session struct {
 
 // open makes the session; cfg.Servers is filled in. Close it.
 func Open(cmd *cobra.Command, cfg client.Config) (*Session, error) {
-	at, err := placeOf(cmd)
+	at, err := resolveTarget(cmd)
 	if err != nil {
 		return nil, err
 	}
@@ -149,12 +149,12 @@ func Open(cmd *cobra.Command, cfg client.Config) (*Session, error) {
 	if err != nil {
 		return nil, err
 	}
-	if cfg.TLS, err = at.security(); err != nil {
+	if cfg.TLS, err = at.tlsConfig(); err != nil {
 		return nil, err
 	}
 	s := &Session{servers: servers, secure: cfg.TLS, Server: strings.Join(servers, ", "), Tell: cmd.ErrOrStderr()}
-	cfg.Servers, cfg.OnServerChange = awakeFirst(cmd.Context(), servers, cfg.TLS), s.changed
-	fixed, _ := Given(cmd, "no-discovery", "")
+	cfg.Servers, cfg.OnServerChange = sortReachableFirst(cmd.Context(), servers, cfg.TLS), s.reportServerChange
+	fixed, _ := FlagOrEnv(cmd, "no-discovery", "")
 	cfg.DisableDiscovery = fixed == "true"
 	if s.Client, err = client.New(cfg); err != nil {
 		return nil, exit.AsUsage(err)
@@ -162,15 +162,15 @@ func Open(cmd *cobra.Command, cfg client.Config) (*Session, error) {
 	return s, nil
 }
 
-// awakePatience is how long a command looks for a broker that answers, where it was given several.
-const awakePatience = time.Second
+// probeTimeout is how long a command looks for a broker that answers, where it was given several.
+const probeTimeout = time.Second
 
-// awakeFirst puts a broker first that answers: a call that has begun with one that hangs cannot be taken elsewhere.
-func awakeFirst(ctx context.Context, servers []string, secure *tls.Config) []string {
+// sortReachableFirst puts a broker first that answers: a call that has begun with one that hangs cannot be taken elsewhere.
+func sortReachableFirst(ctx context.Context, servers []string, secure *tls.Config) []string {
 	if len(servers) < 2 {
 		return servers
 	}
-	ctx, cancel := context.WithTimeout(ctx, awakePatience)
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	transport := &http.Transport{TLSClientConfig: secure.Clone(), DisableKeepAlives: true, Proxy: http.ProxyFromEnvironment}
 	answers := make(chan string, len(servers))
@@ -198,8 +198,8 @@ func awakeFirst(ctx context.Context, servers []string, secure *tls.Config) []str
 	return servers
 }
 
-// Operations reads a page of a broker's operations port, up to most bytes of it.
-func (s *Session) Operations(ctx context.Context, address, path string, most int64) (_ []byte, err error) {
+// GetOpsPage reads a page of a broker's operations port, up to most bytes of it.
+func (s *Session) GetOpsPage(ctx context.Context, address, path string, most int64) (_ []byte, err error) {
 	scheme, _, _ := strings.Cut(s.servers[0], "://")
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, scheme+"://"+address+path, nil)
 	if err != nil {
@@ -218,8 +218,8 @@ func (s *Session) Operations(ctx context.Context, address, path string, most int
 	return text, err
 }
 
-// changed tells of a broker that stopped answering, where another one is asked instead.
-func (s *Session) changed(c client.ServerChange) {
+// reportServerChange tells of a broker that stopped answering, where another one is asked instead.
+func (s *Session) reportServerChange(c client.ServerChange) {
 	if s.Tell == nil || c.Err != nil && c.Next == "" { // the command's own words say more
 		return
 	}
@@ -227,11 +227,11 @@ func (s *Session) changed(c client.ServerChange) {
 		terminal.Say(s.Tell, "malachi: the broker at %s answers again", c.Server)
 		return
 	}
-	terminal.Say(s.Tell, "malachi: the broker at %s does not answer, going on with %s (%s)", c.Server, c.Next, briefly(c.Err))
+	terminal.Say(s.Tell, "malachi: the broker at %s does not answer, going on with %s (%s)", c.Server, c.Next, summarizeConnectError(c.Err))
 }
 
-// briefly is the cause of a call that got no answer.
-func briefly(err error) string {
+// summarizeConnectError is the cause of a call that got no answer.
+func summarizeConnectError(err error) string {
 	op, ok := errors.AsType[*net.OpError](err)
 	switch {
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF), errors.Is(err, syscall.ECONNRESET), errors.Is(err, syscall.EPIPE):
@@ -275,7 +275,7 @@ func CallGroups[Req, Resp any](cmd *cobra.Command, op string, method GroupMethod
 		return nil, err
 	}
 	defer s.Quit()
-	err = s.repeat(cmd.Context(), CallTimeout, op, func(ctx context.Context) (err error) {
+	err = s.callWithRetry(cmd.Context(), CallTimeout, op, func(ctx context.Context) (err error) {
 		resp, err = method(s.Groups(), ctx, req)
 		return err
 	})
@@ -284,45 +284,45 @@ func CallGroups[Req, Resp any](cmd *cobra.Command, op string, method GroupMethod
 
 // AskFor is Ask for a call that may take longer.
 func AskFor[Req, Resp any](ctx context.Context, s *Session, most time.Duration, op string, method Method[Req, Resp], req *Req) (resp *Resp, err error) {
-	err = s.repeat(ctx, most, op, func(ctx context.Context) (err error) {
+	err = s.callWithRetry(ctx, most, op, func(ctx context.Context) (err error) {
 		resp, err = method(s.Admin(), ctx, req)
 		return err
 	})
 	return resp, err
 }
 
-// repeat carries out a call on one broker after the other. One that starts is waited for: it has done nothing.
-func (s *Session) repeat(ctx context.Context, most time.Duration, op string, call func(context.Context) error) error {
+// callWithRetry carries out a call on one broker after the other. One that starts is waited for: it has done nothing.
+func (s *Session) callWithRetry(ctx context.Context, most time.Duration, op string, call func(context.Context) error) error {
 	began, told := time.Now(), false
 	var before error
 	for tries := 1; ; tries++ {
 		bounded, cancel := context.WithTimeout(ctx, most)
 		err := exit.Failed(ctx, s.Server, op, call(bounded))
 		cancel()
-		if undone(err) && answered(before) && !answered(err) {
+		if isSafeToRetry(err) && isBrokerError(before) && !isBrokerError(err) {
 			err = before // what a broker says tells more than the silence of others
 		}
-		if before = err; tries < len(s.servers) && undone(err) {
+		if before = err; tries < len(s.servers) && isSafeToRetry(err) {
 			continue // with the next broker
 		}
-		if waited := time.Since(began); waited >= min(s.startPatience(err), most) {
+		if waited := time.Since(began); waited >= min(s.startupWait(err), most) {
 			return err
 		} else if waited > time.Second && !told {
 			told = true
 			terminal.Say(s.Tell, "waiting for the broker at %s: %s", s.Server, exit.Message(err))
 		}
-		_ = pause.For(ctx, startPause) // the next call tells of an interruption
+		_ = pause.For(ctx, startupPollInterval) // the next call tells of an interruption
 	}
 }
 
-// answered reports whether a broker gave the error.
-func answered(err error) bool {
+// isBrokerError reports whether a broker gave the error.
+func isBrokerError(err error) bool {
 	e, ok := errors.AsType[*client.Error](err)
 	return ok && e.Reason != v1.Reason_REASON_UNSPECIFIED
 }
 
-// undone reports whether a call has certainly done nothing, and another broker may serve it.
-func undone(err error) bool {
+// isSafeToRetry reports whether a call has certainly done nothing, and another broker may serve it.
+func isSafeToRetry(err error) bool {
 	e, ok := errors.AsType[*client.Error](err)
 	return ok && !e.OutcomeUnknown && e.Code == connect.CodeUnavailable
 }
@@ -332,12 +332,12 @@ const (
 	startWait = 30 * time.Second
 	// dialWait is how long they wait for one of this machine that does not even listen: the line before may have started it.
 	dialWait = time.Second
-	// startPause is between two questions.
-	startPause = 50 * time.Millisecond
+	// startupPollInterval is between two questions.
+	startupPollInterval = 50 * time.Millisecond
 )
 
-// startPatience is how long a call that failed so is worth repeating, because the broker starts.
-func (s *Session) startPatience(err error) time.Duration {
+// startupWait is how long a call that failed so is worth repeating, because the broker starts.
+func (s *Session) startupWait(err error) time.Duration {
 	e, ok := errors.AsType[*client.Error](err)
 	if !ok || s.Tell == nil {
 		return 0

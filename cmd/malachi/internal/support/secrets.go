@@ -10,11 +10,11 @@ import (
 
 const removed = "[removed]"
 
-// shortest is what a value of the environment needs to be taken for a secret: shorter ones would take words out.
-const shortest = 6
+// minSecretLength is what a value of the environment needs to be taken for a secret: shorter ones would take words out.
+const minSecretLength = 6
 
-// named is how what stands behind it is called where it is secret.
-const named = `(?:secret|passw(?:or)?d|passphrase|token|signature|credential|api[_-]?key|account_?key|private_?key|access_?key(?:_?id)?)[a-z_-]*`
+// secretKeyPattern is how what stands behind it is called where it is secret.
+const secretKeyPattern = `(?:secret|passw(?:or)?d|passphrase|token|signature|credential|api[_-]?key|account_?key|private_?key|access_?key(?:_?id)?)[a-z_-]*`
 
 var (
 	secretName = regexp.MustCompile(`(?i)SECRET|PASSW|PASSPHRASE|TOKEN|CREDENTIAL|_KEY|APIKEY|_HEADERS`)
@@ -25,10 +25,10 @@ var (
 		regexp.MustCompile(`(://)[^/\s:@"]*:[^\s"]+@`),
 		regexp.MustCompile(`(://)[^/\s@"?#]+@`),
 		regexp.MustCompile(`(?i)((?:authorization|cookie)["']?\s*[:=]\s*["']?(?:(?:bearer|basic)\s+)?)[^\r\n"']+`),
-		regexp.MustCompile(`(?i)(` + named + `\\"\s*[:=]\s*\\")[^"\\]*`), // JSON in a text of a log
-		regexp.MustCompile(`(?i)(` + named + `["']?\s*[:=]\s*")(?:[^"\\]|\\.)*`),
-		regexp.MustCompile(`(?i)(` + named + `["']?\s*[:=]\s*')[^'\r\n]*`),
-		regexp.MustCompile(`(?i)(` + named + `["']?\s*(?:[:=]|%3[ad])\s*["']?)[^\s"',;&]+`),
+		regexp.MustCompile(`(?i)(` + secretKeyPattern + `\\"\s*[:=]\s*\\")[^"\\]*`), // JSON in a text of a log
+		regexp.MustCompile(`(?i)(` + secretKeyPattern + `["']?\s*[:=]\s*")(?:[^"\\]|\\.)*`),
+		regexp.MustCompile(`(?i)(` + secretKeyPattern + `["']?\s*[:=]\s*')[^'\r\n]*`),
+		regexp.MustCompile(`(?i)(` + secretKeyPattern + `["']?\s*(?:[:=]|%3[ad])\s*["']?)[^\s"',;&]+`),
 		regexp.MustCompile(`(?i)(--[a-z-]*(?:secret|passw(?:or)?d|passphrase|token)[a-z-]*\s+)[^\s"']+`),
 		regexp.MustCompile(`(?i)([?&]sig=)[^\s"'&]+`),
 		regexp.MustCompile(`()\b(?:AKIA|ASIA)[0-9A-Z]{16}\b`),
@@ -39,8 +39,8 @@ var (
 // secrets are values that must not leave this machine, the longest first: one may begin as another.
 type secrets [][]byte
 
-// secretsOf are the values of the environment's variables whose names say that they are secret, and what stands in them as NAME=VALUE,NAME=VALUE.
-func secretsOf(environ []string) (out secrets) {
+// collectSecrets are the values of the environment's variables whose names say that they are secret, and what stands in them as NAME=VALUE,NAME=VALUE.
+func collectSecrets(environ []string) (out secrets) {
 	for _, pair := range environ {
 		name, value, _ := strings.Cut(pair, "=")
 		if !secretName.MatchString(name) {
@@ -53,7 +53,7 @@ func secretsOf(environ []string) (out secrets) {
 			}
 		}
 		for _, p := range parts {
-			if len(p) >= shortest {
+			if len(p) >= minSecretLength {
 				out = append(out, []byte(p))
 			}
 		}
@@ -62,8 +62,8 @@ func secretsOf(environ []string) (out secrets) {
 	return out
 }
 
-// hide takes out known secrets, and what looks like one.
-func (s secrets) hide(text []byte) []byte {
+// redact takes out known secrets, and what looks like one.
+func (s secrets) redact(text []byte) []byte {
 	for _, secret := range s {
 		text = bytes.ReplaceAll(text, secret, []byte(removed))
 	}

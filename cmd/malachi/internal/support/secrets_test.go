@@ -7,7 +7,7 @@ import (
 
 // TestNoSecretLeaves: secrets as they stand in logs, settings and answers are taken out, and the words around them stay.
 func TestNoSecretLeaves(t *testing.T) {
-	s := secretsOf([]string{"AWS_SECRET_ACCESS_KEY=wJalrXUtnFEMI/K7MDENG", "GITHUB_TOKEN=ghp_planted", "HOME=/home/planted", "SHORT_KEY=on"})
+	s := collectSecrets([]string{"AWS_SECRET_ACCESS_KEY=wJalrXUtnFEMI/K7MDENG", "GITHUB_TOKEN=ghp_planted", "HOME=/home/planted", "SHORT_KEY=on"})
 	for text, want := range map[string]string{
 		"signed with wJalrXUtnFEMI/K7MDENG, twice": "signed with [removed], twice",
 		"ghp_planted":                                                     "[removed]",
@@ -20,7 +20,7 @@ func TestNoSecretLeaves(t *testing.T) {
 		"-----BEGIN PRIVATE KEY-----\nplanted\n-----END PRIVATE KEY-----": "-----BEGIN PRIVATE KEY-----[removed]",
 		"malachi_produce_records_total 5":                                 "malachi_produce_records_total 5",
 	} {
-		if got := string(s.hide([]byte(text))); got != want {
+		if got := string(s.redact([]byte(text))); got != want {
 			t.Errorf("%q became %q, want %q", text, got, want)
 		}
 	}
@@ -30,8 +30,8 @@ func TestNoSecretLeaves(t *testing.T) {
 		"Authorization: ApiKey planted", "login --password planted", "client_secret%3Dplanted", `msg="{\"token\":\"planted\"}"`, "eyJhbGciOiJIUzI1NiJ9.planted.planted",
 		"-----BEGIN EC PRIVATE KEY-----\nplanted", "planted\n-----END EC PRIVATE KEY-----\n", "signed with longplanted", "sent api_planted",
 	} {
-		known := secretsOf([]string{"A_TOKEN=signed", "B_TOKEN=signed with longplanted", "OTEL_EXPORTER_OTLP_HEADERS=a=b, key=api_planted"})
-		if got := string(known.hide([]byte(text))); strings.Contains(got, "planted") {
+		known := collectSecrets([]string{"A_TOKEN=signed", "B_TOKEN=signed with longplanted", "OTEL_EXPORTER_OTLP_HEADERS=a=b, key=api_planted"})
+		if got := string(known.redact([]byte(text))); strings.Contains(got, "planted") {
 			t.Errorf("%q became %q", text, got)
 		}
 	}

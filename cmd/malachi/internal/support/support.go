@@ -31,11 +31,11 @@ import (
 )
 
 const (
-	maxPart  = 32 << 20 // of one answer
-	maxLog   = 8 << 20  // the end of a log
-	patience = 20 * time.Second
-	atOnce   = 12              // parts of brokers that are asked for at a time
-	forTopic = 2 * time.Minute // for the ranges of all topics: where many do not answer, the rest is left out
+	maxPart               = 32 << 20 // of one answer
+	maxLog                = 8 << 20  // the end of a log
+	requestTimeout        = 20 * time.Second
+	maxConcurrentRequests = 12              // parts of brokers that are asked for at a time
+	topicsTimeout         = 2 * time.Minute // for the ranges of all topics: where many do not answer, the rest is left out
 )
 
 // NewDebug is malachi debug.
@@ -64,7 +64,7 @@ func newBundle(std terminal.Streams, version string) *cobra.Command {
 		if to == "" {
 			to = time.Now().UTC().Format("malachi-20060102T150405Z.tar.gz")
 		}
-		out, err := create(to, std.Out)
+		out, err := createOutput(to, std.Out)
 		if err != nil {
 			return err
 		}
@@ -73,37 +73,37 @@ func newBundle(std terminal.Streams, version string) *cobra.Command {
 				err = errors.Join(err, os.Remove(to))
 			}
 		}()
-		b := newArchive(out, secretsOf(os.Environ()))
-		b.add("VERSION", fmt.Appendf(nil, "malachi %s, %s\n", version, b.now.Format(time.RFC3339)))
+		b := newArchive(out, collectSecrets(os.Environ()))
+		b.addFile("VERSION", fmt.Appendf(nil, "malachi %s, %s\n", version, b.now.Format(time.RFC3339)))
 		if config != "" {
-			b.settings(config)
+			b.addSettings(config)
 		}
 		for _, log := range logs {
-			b.log(log)
+			b.addLog(log)
 		}
 		s, err := session.Open(cmd, client.Config{})
 		if err != nil {
 			return errors.Join(err, b.close())
 		}
 		defer s.Quit()
-		b.cluster(cmd.Context(), s, config)
+		b.addCluster(cmd.Context(), s, config)
 		if err := errors.Join(b.close(), cmd.Context().Err()); err != nil {
 			return fmt.Errorf("bundle: %w", err)
 		}
-		if b.alone != "" {
-			terminal.Say(std.Err, "malachi: the cluster is not in it: %s", b.alone)
+		if b.clusterError != "" {
+			terminal.Say(std.Err, "malachi: the cluster is not in it: %s", b.clusterError)
 		}
 		if to == "-" {
 			to = "what went to stdout"
 		}
-		terminal.Say(std.Err, "%s has what could be had%s. Look through it before you send it.", to, b.missed())
+		terminal.Say(std.Err, "%s has what could be had%s. Look through it before you send it.", to, b.describeMissing())
 		return nil
 	}
 	return cmd
 }
 
-// create makes a new file; "-" is stdout.
-func create(name string, stdout io.Writer) (io.WriteCloser, error) {
+// createOutput makes a new file; "-" is stdout.
+func createOutput(name string, stdout io.Writer) (io.WriteCloser, error) {
 	if name != "-" {
 		f, err := os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 		if err != nil {
@@ -114,24 +114,24 @@ func create(name string, stdout io.Writer) (io.WriteCloser, error) {
 	if terminal.Is(stdout) {
 		return nil, exit.Usage("--to - is for a file or a program: malachi debug bundle --to - > bundle.tar.gz")
 	}
-	return open{stdout}, nil
+	return nopCloser{stdout}, nil
 }
 
-// open is a stream that stays open.
-type open struct{ io.Writer }
+// nopCloser is a stream that stays open.
+type nopCloser struct{ io.Writer }
 
-func (open) Close() error { return nil }
+func (nopCloser) Close() error { return nil }
 
 // archive is a bundle in the making.
 type archive struct {
-	file    io.Closer
-	zip     *gzip.Writer
-	tar     *tar.Writer
-	now     time.Time
-	secrets secrets
-	missing []string
-	alone   string // why the cluster told nothing; empty if it did
-	err     error
+	file         io.Closer
+	zip          *gzip.Writer
+	tar          *tar.Writer
+	now          time.Time
+	secrets      secrets
+	missing      []string
+	clusterError string // why the cluster told nothing; empty if it did
+	err          error
 }
 
 func newArchive(to io.WriteCloser, s secrets) *archive {
@@ -139,28 +139,28 @@ func newArchive(to io.WriteCloser, s secrets) *archive {
 	return &archive{file: to, zip: z, tar: tar.NewWriter(z), now: time.Now().UTC(), secrets: s}
 }
 
-// add adds a file without its secrets.
-func (b *archive) add(name string, text []byte) {
+// addFile adds a file without its secrets.
+func (b *archive) addFile(name string, text []byte) {
 	if b.err != nil {
 		return
 	}
-	text = b.secrets.hide(text)
+	text = b.secrets.redact(text)
 	b.err = b.tar.WriteHeader(&tar.Header{Name: "malachi/" + name, Mode: 0o600, Size: int64(len(text)), ModTime: b.now})
 	if b.err == nil {
 		_, b.err = b.tar.Write(text)
 	}
 }
 
-// got adds a file, or notes why there is none.
-func (b *archive) got(name string, text []byte, err error) {
+// addResult adds a file, or notes why there is none.
+func (b *archive) addResult(name string, text []byte, err error) {
 	if err != nil {
 		b.missing = append(b.missing, fmt.Sprintf("%s: %v", name, err))
 		return
 	}
-	b.add(name, text)
+	b.addFile(name, text)
 }
 
-func (b *archive) missed() string {
+func (b *archive) describeMissing() string {
 	if len(b.missing) == 0 {
 		return ""
 	}
@@ -174,28 +174,28 @@ func (b *archive) close() error {
 		for _, m := range b.missing {
 			fmt.Fprintln(&text, m)
 		}
-		b.add("MISSING", text.Bytes())
+		b.addFile("MISSING", text.Bytes())
 	}
 	return errors.Join(b.err, b.tar.Close(), b.zip.Close(), b.file.Close())
 }
 
-func (b *archive) settings(config string) {
+func (b *archive) addSettings(config string) {
 	list, err := server.Settings(config)
 	var text bytes.Buffer
 	for _, s := range list {
 		fmt.Fprintf(&text, "%s: %s    # from %s\n", s.Key, s.Value, s.Origin)
 	}
 	fmt.Fprintln(&text, "# all others have their defaults")
-	b.got("settings.yaml", text.Bytes(), err)
+	b.addResult("settings.yaml", text.Bytes(), err)
 }
 
-// log adds the end of a log.
-func (b *archive) log(path string) {
-	text, err := end(path, maxLog)
-	b.got("logs/"+filepath.Base(path), text, err)
+// addLog adds the end of a log.
+func (b *archive) addLog(path string) {
+	text, err := readTail(path, maxLog)
+	b.addResult("logs/"+filepath.Base(path), text, err)
 }
 
-func end(path string, most int64) (_ []byte, err error) {
+func readTail(path string, most int64) (_ []byte, err error) {
 	f, err := os.Open(path)
 	if err != nil {
 		return nil, err
@@ -212,36 +212,36 @@ func end(path string, most int64) (_ []byte, err error) {
 	return text, err
 }
 
-// cluster adds what the brokers tell; if none answers, what the operations port of the configuration does.
-func (b *archive) cluster(ctx context.Context, s *session.Session, config string) {
+// addCluster adds what the brokers tell; if none answers, what the operations port of the configuration does.
+func (b *archive) addCluster(ctx context.Context, s *session.Session, config string) {
 	read := func(address, path string) ([]byte, error) {
-		ctx, cancel := context.WithTimeout(ctx, patience)
+		ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 		defer cancel()
-		return s.Operations(ctx, address, path, maxPart)
+		return s.GetOpsPage(ctx, address, path, maxPart)
 	}
-	status := ask(ctx, b, s, "cluster.json", malachiv1connect.AdminServiceClient.GetClusterStatus, &v1.GetClusterStatusRequest{})
+	status := addResponse(ctx, b, s, "cluster.json", malachiv1connect.AdminServiceClient.GetClusterStatus, &v1.GetClusterStatusRequest{})
 	if status == nil {
-		b.alone = b.missing[len(b.missing)-1]
+		b.clusterError = b.missing[len(b.missing)-1]
 		if cfg, err := server.ReadConfig(config); config != "" && err == nil {
-			b.brokers(map[string]string{"here": cfg.WithDefaults().Ops}, read)
+			b.addBrokers(map[string]string{"here": cfg.WithDefaults().Ops}, read)
 		}
 		return
 	}
-	ask(ctx, b, s, "blocked-ranges.json", malachiv1connect.AdminServiceClient.ListBlockedRanges, &v1.ListBlockedRangesRequest{})
-	ask(ctx, b, s, "policies.json", malachiv1connect.AdminServiceClient.ListPolicies, &v1.ListPoliciesRequest{})
-	ask(ctx, b, s, "tiering.json", malachiv1connect.AdminServiceClient.GetTieringStatus, &v1.GetTieringStatusRequest{})
-	b.topics(ctx, s)
+	addResponse(ctx, b, s, "blocked-ranges.json", malachiv1connect.AdminServiceClient.ListBlockedRanges, &v1.ListBlockedRangesRequest{})
+	addResponse(ctx, b, s, "policies.json", malachiv1connect.AdminServiceClient.ListPolicies, &v1.ListPoliciesRequest{})
+	addResponse(ctx, b, s, "tiering.json", malachiv1connect.AdminServiceClient.GetTieringStatus, &v1.GetTieringStatusRequest{})
+	b.addTopics(ctx, s)
 	addresses := map[string]string{}
 	for _, broker := range status.GetBrokers() {
 		addresses[broker.GetId()] = broker.GetAddresses()["ops"]
 	}
-	b.brokers(addresses, read)
+	b.addBrokers(addresses, read)
 }
 
-// brokers adds what brokers tell on their operations ports, all side by side: where one part hangs, another may tell why.
-func (b *archive) brokers(addresses map[string]string, read func(address, path string) ([]byte, error)) {
+// addBrokers adds what brokers tell on their operations ports, all side by side: where one part hangs, another may tell why.
+func (b *archive) addBrokers(addresses map[string]string, read func(address, path string) ([]byte, error)) {
 	var group errgroup.Group
-	group.SetLimit(atOnce)
+	group.SetLimit(maxConcurrentRequests)
 	var mu sync.Mutex
 	for name, address := range addresses {
 		for _, part := range [][2]string{{"metrics.txt", "/metrics"}, {"readyz.txt", "/readyz"}, {"goroutines.txt", "/debug/pprof/goroutine?debug=1"}} {
@@ -249,7 +249,7 @@ func (b *archive) brokers(addresses map[string]string, read func(address, path s
 				text, err := read(address, part[1])
 				mu.Lock()
 				defer mu.Unlock()
-				b.got("brokers/"+name+"/"+part[0], text, err)
+				b.addResult("brokers/"+name+"/"+part[0], text, err)
 				return nil
 			})
 		}
@@ -257,17 +257,17 @@ func (b *archive) brokers(addresses map[string]string, read func(address, path s
 	_ = group.Wait()
 }
 
-// topics adds all topics with their ranges.
-func (b *archive) topics(ctx context.Context, s *session.Session) {
+// addTopics adds all topics with their ranges.
+func (b *archive) addTopics(ctx context.Context, s *session.Session) {
 	req, began := &v1.ListTopicsRequest{}, time.Now()
 	for page := 1; ; page++ {
-		got := ask(ctx, b, s, fmt.Sprintf("topics-%d.json", page), malachiv1connect.AdminServiceClient.ListTopics, req)
+		got := addResponse(ctx, b, s, fmt.Sprintf("topics-%d.json", page), malachiv1connect.AdminServiceClient.ListTopics, req)
 		for _, t := range got.GetTopics() {
-			if time.Since(began) > forTopic {
-				b.got("ranges/"+t.GetName()+".json and all after it", nil, fmt.Errorf("not asked for: those before it took more than %v", forTopic))
+			if time.Since(began) > topicsTimeout {
+				b.addResult("ranges/"+t.GetName()+".json and all after it", nil, fmt.Errorf("not asked for: those before it took more than %v", topicsTimeout))
 				return
 			}
-			ask(ctx, b, s, "ranges/"+t.GetName()+".json", malachiv1connect.AdminServiceClient.DescribeTopic, &v1.DescribeTopicRequest{Name: t.GetName()})
+			addResponse(ctx, b, s, "ranges/"+t.GetName()+".json", malachiv1connect.AdminServiceClient.DescribeTopic, &v1.DescribeTopicRequest{Name: t.GetName()})
 		}
 		if got.GetNextPageToken() == "" {
 			return
@@ -276,17 +276,17 @@ func (b *archive) topics(ctx context.Context, s *session.Session) {
 	}
 }
 
-// ask adds the answer to one call, and returns it; nil if there was none.
-func ask[Req any, Resp any, M interface {
+// addResponse adds the answer to one call, and returns it; nil if there was none.
+func addResponse[Req any, Resp any, M interface {
 	*Resp
 	proto.Message
 }](ctx context.Context, b *archive, s *session.Session, name string, method session.Method[Req, Resp], req *Req) *Resp {
-	got, err := session.AskFor(ctx, s, patience, name, method, req)
+	got, err := session.AskFor(ctx, s, requestTimeout, name, method, req)
 	if err != nil {
-		b.got(name, nil, err)
+		b.addResult(name, nil, err)
 		return nil
 	}
 	text, err := protojson.MarshalOptions{Multiline: true}.Marshal(M(got))
-	b.got(name, text, err)
+	b.addResult(name, text, err)
 	return got
 }

@@ -17,14 +17,14 @@ func TestOneBrokerHangs(t *testing.T) {
 			t.Fatal(err)
 		}
 		b, began := newArchive(f, nil), time.Now()
-		b.brokers(map[string]string{"x": "hangs", "y": "works", "z": "hangs"}, func(address, path string) ([]byte, error) {
+		b.addBrokers(map[string]string{"x": "hangs", "y": "works", "z": "hangs"}, func(address, path string) ([]byte, error) {
 			if address == "hangs" && path == "/metrics" {
-				<-time.After(patience)
+				<-time.After(requestTimeout)
 				return nil, context.DeadlineExceeded
 			}
 			return []byte(path), nil
 		})
-		if took := time.Since(began); took != patience || len(b.missing) != 2 {
+		if took := time.Since(began); took != requestTimeout || len(b.missing) != 2 {
 			t.Errorf("it took %v, and %q is missing", took, b.missing)
 		}
 		if err := b.close(); err != nil {
@@ -40,7 +40,7 @@ func TestEndOfLog(t *testing.T) {
 		t.Fatal(err)
 	}
 	for most, want := range map[int64]string{20: "all is well\n", 100: "secret=planted\nall is well\n"} {
-		if got, err := end(path, most); err != nil || string(got) != want {
+		if got, err := readTail(path, most); err != nil || string(got) != want {
 			t.Errorf("the last %d bytes: %q, %v", most, got, err)
 		}
 	}

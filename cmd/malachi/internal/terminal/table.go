@@ -100,7 +100,7 @@ func Cell(v any) string {
 		return "-"
 	}
 	return strings.Map(func(r rune) rune {
-		if steers(r) {
+		if isControl(r) {
 			return '?'
 		}
 		return r
@@ -124,15 +124,15 @@ func Count[N int | int32 | int64 | uint32 | uint64](n N, thing string) string {
 	return fmt.Sprintf("%d %ss", n, thing)
 }
 
-// steers reports whether a character acts on a terminal or on the text around it instead of being seen: control characters, those that change the
+// isControl reports whether a character acts on a terminal or on the text around it instead of being seen: control characters, those that change the
 // direction of writing, and other line ends.
-func steers(r rune) bool {
+func isControl(r rune) bool {
 	return unicode.IsControl(r) || unicode.Is(unicode.Bidi_Control, r) || r == '\u2028' || r == '\u2029'
 }
 
 // Visible writes out what steers, other than tabs and newlines, and bytes that are no text. JSON stays the same JSON.
 func Visible(b []byte) []byte {
-	if utf8.Valid(b) && !bytes.ContainsFunc(b, steers) {
+	if utf8.Valid(b) && !bytes.ContainsFunc(b, isControl) {
 		return b
 	}
 	var out []byte
@@ -141,7 +141,7 @@ func Visible(b []byte) []byte {
 		switch {
 		case r == utf8.RuneError && size == 1:
 			out = fmt.Appendf(out, `\x%02x`, b[0])
-		case steers(r) && r != '\n' && r != '\t':
+		case isControl(r) && r != '\n' && r != '\t':
 			out = fmt.Appendf(out, `\u%04x`, r)
 		default:
 			out = append(out, b[:size]...)

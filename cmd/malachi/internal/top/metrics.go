@@ -21,8 +21,8 @@ type metric struct {
 // series are metrics by id.
 type series map[string]metric
 
-// id names a series: labels are names and values by turns.
-func id(name string, labels ...string) string {
+// seriesID names a series: labels are names and values by turns.
+func seriesID(name string, labels ...string) string {
 	pairs := make([]string, 0, len(labels)/2)
 	for i := 0; i+1 < len(labels); i += 2 {
 		pairs = append(pairs, fmt.Sprintf("%s=%q", labels[i], labels[i+1]))
@@ -31,8 +31,8 @@ func id(name string, labels ...string) string {
 	return name + "{" + strings.Join(pairs, ",") + "}"
 }
 
-// parse reads counters and gauges of the Prometheus text format.
-func parse(r io.Reader) (series, error) {
+// parseMetrics reads counters and gauges of the Prometheus text format.
+func parseMetrics(r io.Reader) (series, error) {
 	families, err := expfmtParser().TextToMetricFamilies(r)
 	if err != nil {
 		return nil, fmt.Errorf("read metrics: %w", err)
@@ -48,7 +48,7 @@ func parse(r io.Reader) (series, error) {
 			for _, key := range slices.Sorted(maps.Keys(e.labels)) {
 				labels = append(labels, key, e.labels[key])
 			}
-			out[id(name, labels...)] = e
+			out[seriesID(name, labels...)] = e
 		}
 	}
 	return out, nil

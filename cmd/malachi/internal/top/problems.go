@@ -10,7 +10,7 @@ import (
 
 // stateOf is a broker's state. One that fails /readyz is not serving, whatever its disk does.
 func (s *sample) stateOf(b *v1.Broker) string {
-	ready, known := s.of[b.GetId()].series[id("malachi_ready_ratio")]
+	ready, known := s.byBroker[b.GetId()].series[seriesID("malachi_ready_ratio")]
 	if known && ready.value == 0 && b.GetState() == "serving" {
 		return "not_ready"
 	}
@@ -23,18 +23,18 @@ func (s *sample) listProblems() (problems []string) {
 	blocked := 0
 	incomplete := len(s.missing) > 0
 	for _, b := range s.brokers {
-		metrics := s.of[b.GetId()].series
+		metrics := s.byBroker[b.GetId()].series
 		if why := s.missing[b.GetId()]; why != "" {
 			add("broker %s: %s", b.GetId(), why)
 		}
 		for _, why := range b.GetWaits() {
 			add("broker %s: %s", b.GetId(), why)
 		}
-		if n := int(metrics[id("malachi_metadata_leaderless")].value); n > 0 {
+		if n := int(metrics[seriesID("malachi_metadata_leaderless")].value); n > 0 {
 			add("broker %s reaches no leader of %s", b.GetId(), terminal.Count(n, "metadata shard"))
 			incomplete = true
 		}
-		blocked += int(metrics[id("malachi_ranges_blocked")].value)
+		blocked += int(metrics[seriesID("malachi_ranges_blocked")].value)
 	}
 	if blocked > 0 {
 		add("%s blocked: see malachi range list --blocked", terminal.Count(blocked, "range"))

@@ -25,8 +25,8 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-// clear empties a terminal.
-const clear = "\x1b[H\x1b[2J"
+// clearScreen empties a terminal.
+const clearScreen = "\x1b[H\x1b[2J"
 
 // New is malachi top.
 func New(std terminal.Streams) *cobra.Command {
@@ -55,17 +55,17 @@ func New(std terminal.Streams) *cobra.Command {
 		if rounds == 0 && !live {
 			rounds = 1
 		}
-		before, err := look(cmd.Context(), s, 0)
+		before, err := takeSample(cmd.Context(), s, 0)
 		for n := 0; err == nil && (rounds == 0 || n < rounds); n++ {
 			select {
 			case <-cmd.Context().Done():
 				return exit.ErrInterrupted
 			case <-time.After(every):
 			}
-			now, failure := look(cmd.Context(), s, len(before.brokers)-1)
+			now, failure := takeSample(cmd.Context(), s, len(before.brokers)-1)
 			switch {
 			case failure == nil:
-				err = show(std, out.Value, live, now.since(before, rows))
+				err = printView(std, out.Value, live, now.ratesSince(before, rows))
 				before = now
 			case n+1 == rounds || cmd.Context().Err() != nil:
 				err = failure
@@ -135,24 +135,24 @@ type Group struct {
 // sample is what all brokers told.
 type sample struct {
 	brokers  []*v1.Broker
-	of       map[string]told // by broker
+	byBroker map[string]scrape // by broker
 	missing  map[string]string
 	replicas *v1.Copies
 }
 
-// told is what one broker told, and when: one that hangs must not make the rates of the others wrong.
-type told struct {
+// scrape is what one broker told, and when: one that hangs must not make the rates of the others wrong.
+type scrape struct {
 	at time.Time
 	series
 }
 
-// atOnce is how many brokers are asked at a time, and patience how long each has to answer.
+// maxConcurrentScrapes is how many brokers are asked at a time, and patience how long each has to answer.
 const (
-	atOnce   = 16
-	patience = 5 * time.Second
+	maxConcurrentScrapes = 16
+	scrapeTimeout        = 5 * time.Second
 )
 
-func look(ctx context.Context, s *session.Session, retries int) (*sample, error) {
+func takeSample(ctx context.Context, s *session.Session, retries int) (*sample, error) {
 	readStatus := func() (*v1.GetClusterStatusResponse, error) {
 		return session.Ask(ctx, s, "top", malachiv1connect.AdminServiceClient.GetClusterStatus, &v1.GetClusterStatusRequest{})
 	}
@@ -163,18 +163,18 @@ func look(ctx context.Context, s *session.Session, retries int) (*sample, error)
 	if err != nil {
 		return nil, err
 	}
-	now := ask(ctx, st.GetBrokers(), func(ctx context.Context, b *v1.Broker) ([]byte, error) {
-		return s.Operations(ctx, b.GetAddresses()["ops"], "/metrics", 64<<20)
+	now := scrapeBrokers(ctx, st.GetBrokers(), func(ctx context.Context, b *v1.Broker) ([]byte, error) {
+		return s.GetOpsPage(ctx, b.GetAddresses()["ops"], "/metrics", 64<<20)
 	})
 	now.replicas = st.GetCopies()
 	return now, nil
 }
 
-// ask reads the metrics of all brokers that are there, side by side.
-func ask(ctx context.Context, brokers []*v1.Broker, metrics func(context.Context, *v1.Broker) ([]byte, error)) *sample {
-	now := &sample{brokers: brokers, of: map[string]told{}, missing: map[string]string{}}
+// scrapeBrokers reads the metrics of all brokers that are there, side by side.
+func scrapeBrokers(ctx context.Context, brokers []*v1.Broker, metrics func(context.Context, *v1.Broker) ([]byte, error)) *sample {
+	now := &sample{brokers: brokers, byBroker: map[string]scrape{}, missing: map[string]string{}}
 	var group errgroup.Group
-	group.SetLimit(atOnce)
+	group.SetLimit(maxConcurrentScrapes)
 	var mu sync.Mutex
 	for _, b := range brokers {
 		if !b.GetAlive() {
@@ -184,12 +184,12 @@ func ask(ctx context.Context, brokers []*v1.Broker, metrics func(context.Context
 			continue
 		}
 		group.Go(func() error {
-			ctx, cancel := context.WithTimeout(ctx, patience)
+			ctx, cancel := context.WithTimeout(ctx, scrapeTimeout)
 			defer cancel()
 			text, err := metrics(ctx, b)
-			got := told{at: time.Now()}
+			got := scrape{at: time.Now()}
 			if err == nil {
-				got.series, err = parse(bytes.NewReader(text))
+				got.series, err = parseMetrics(bytes.NewReader(text))
 			}
 			mu.Lock()
 			defer mu.Unlock()
@@ -197,7 +197,7 @@ func ask(ctx context.Context, brokers []*v1.Broker, metrics func(context.Context
 				now.missing[b.GetId()] = fmt.Sprintf("its metrics cannot be read: %v", err)
 				return nil
 			}
-			now.of[b.GetId()] = got
+			now.byBroker[b.GetId()] = got
 			return nil
 		})
 	}
@@ -205,15 +205,15 @@ func ask(ctx context.Context, brokers []*v1.Broker, metrics func(context.Context
 	return now
 }
 
-// since is what has happened since an earlier look.
-func (s *sample) since(before *sample, rows int) View {
+// ratesSince is what has happened since an earlier look.
+func (s *sample) ratesSince(before *sample, rows int) View {
 	out := View{Problems: s.listProblems()}
 	topics, groups := map[string]*Topic{}, map[[2]string]*Group{}
 	for _, b := range s.brokers {
-		now, was := s.of[b.GetId()].series, before.of[b.GetId()].series
-		seconds := s.of[b.GetId()].at.Sub(before.of[b.GetId()].at).Seconds()
+		now, was := s.byBroker[b.GetId()].series, before.byBroker[b.GetId()].series
+		seconds := s.byBroker[b.GetId()].at.Sub(before.byBroker[b.GetId()].at).Seconds()
 		rate := func(name string, labels ...string) float64 {
-			key := id(name, labels...)
+			key := seriesID(name, labels...)
 			if old, known := was[key]; known && now[key].value >= old.value { // else it has started anew
 				return (now[key].value - old.value) / seconds
 			}
@@ -223,11 +223,11 @@ func (s *sample) since(before *sample, rows int) View {
 			return Flow{rate(what+"_records_total", labels...), rate(what+"_bytes_total", labels...)}
 		}
 		out.Brokers = append(out.Brokers, Broker{
-			ID: b.GetId(), State: s.stateOf(b), DiskFree: now[id("malachi_disk_free_bytes")].value, Written: flow("malachi_produce", "outcome", "ok"), Read: flow("malachi_fetch"),
-			Primaries: now[id("malachi_segments_serving")].value, Missing: s.missing[b.GetId()],
+			ID: b.GetId(), State: s.stateOf(b), DiskFree: now[seriesID("malachi_disk_free_bytes")].value, Written: flow("malachi_produce", "outcome", "ok"), Read: flow("malachi_fetch"),
+			Primaries: now[seriesID("malachi_segments_serving")].value, Missing: s.missing[b.GetId()],
 		})
-		out.ToBucketBytes = max(out.ToBucketBytes, now[id("malachi_tier_waiting_bytes")].value) // each broker tells of all topics
-		out.ToBucketSeconds = max(out.ToBucketSeconds, now[id("malachi_tier_oldest_waiting_seconds")].value)
+		out.ToBucketBytes = max(out.ToBucketBytes, now[seriesID("malachi_tier_waiting_bytes")].value) // each broker tells of all topics
+		out.ToBucketSeconds = max(out.ToBucketSeconds, now[seriesID("malachi_tier_oldest_waiting_seconds")].value)
 		for _, m := range now {
 			switch m.name {
 			case "malachi_topic_produce_records_total":
@@ -243,19 +243,19 @@ func (s *sample) since(before *sample, rows int) View {
 					groups[key] = &Group{Topic: key[0], Name: key[1]}
 				}
 				groups[key].Records += m.value
-				groups[key].Seconds = max(groups[key].Seconds, now[id("malachi_group_lag_seconds", "topic", key[0], "group", key[1])].value)
+				groups[key].Seconds = max(groups[key].Seconds, now[seriesID("malachi_group_lag_seconds", "topic", key[0], "group", key[1])].value)
 			}
 		}
 	}
-	out.Topics = most(topics, rows, func(t *Topic) float64 { return t.Written.Bytes + t.Read.Bytes })
-	out.Groups = most(groups, rows, func(g *Group) float64 { return g.Records })
+	out.Topics = topByWeight(topics, rows, func(t *Topic) float64 { return t.Written.Bytes + t.Read.Bytes })
+	out.Groups = topByWeight(groups, rows, func(g *Group) float64 { return g.Records })
 	return out
 }
 
 func (f *Flow) add(g Flow) { f.Records, f.Bytes = f.Records+g.Records, f.Bytes+g.Bytes }
 
-// most are the first ones by weight; those without any are left out.
-func most[K comparable, V any](of map[K]*V, rows int, weight func(*V) float64) []V {
+// topByWeight are the first ones by weight; those without any are left out.
+func topByWeight[K comparable, V any](of map[K]*V, rows int, weight func(*V) float64) []V {
 	list := slices.DeleteFunc(slices.Collect(maps.Values(of)), func(v *V) bool { return weight(v) <= 0 })
 	slices.SortFunc(list, func(a, b *V) int {
 		return cmp.Or(cmp.Compare(weight(b), weight(a)), cmp.Compare(fmt.Sprint(*a), fmt.Sprint(*b)))
@@ -267,7 +267,7 @@ func most[K comparable, V any](of map[K]*V, rows int, weight func(*V) float64) [
 	return out
 }
 
-func show(std terminal.Streams, format string, live bool, v View) error {
+func printView(std terminal.Streams, format string, live bool, v View) error {
 	if format != "table" {
 		b, err := json.Marshal(v)
 		if err != nil {
@@ -276,7 +276,7 @@ func show(std terminal.Streams, format string, live bool, v View) error {
 		return terminal.ShowJSON(std.Out, format, b)
 	}
 	if live {
-		terminal.Say(std.Out, "%s%s", clear, time.Now().Format(time.TimeOnly))
+		terminal.Say(std.Out, "%s%s", clearScreen, time.Now().Format(time.TimeOnly))
 	}
 	return terminal.ShowTable(std.Out, func(row func(...any)) {
 		row("BROKER", "STATE", "WRITTEN", "READ", "PRIMARIES", "DISK FREE")

@@ -15,14 +15,14 @@ import (
 
 func sampled(t *testing.T, at time.Time, texts map[string]string) *sample {
 	t.Helper()
-	s := &sample{of: map[string]told{}, missing: map[string]string{}}
+	s := &sample{byBroker: map[string]scrape{}, missing: map[string]string{}}
 	for _, b := range []string{"a", "b"} {
 		s.brokers = append(s.brokers, &v1.Broker{Id: b, State: "serving"})
-		got, err := parse(strings.NewReader(texts[b]))
+		got, err := parseMetrics(strings.NewReader(texts[b]))
 		if err != nil {
 			t.Fatal(err)
 		}
-		s.of[b] = told{at, got}
+		s.byBroker[b] = scrape{at, got}
 	}
 	return s
 }
@@ -40,7 +40,7 @@ func TestRatesOfAllBrokers(t *testing.T) {
 			"malachi_group_lag_records{group=\"bills\",topic=\"orders\"} 5\nmalachi_group_lag_seconds{group=\"bills\",topic=\"orders\"} 9\nmalachi_group_lag_records{group=\"done\",topic=\"orders\"} 0\n",
 		"b": "malachi_produce_records_total{outcome=\"ok\"} 10\nmalachi_tier_waiting_bytes 12\nmalachi_tier_oldest_waiting_seconds 3\n",
 	})
-	got := now.since(before, 10)
+	got := now.ratesSince(before, 10)
 	want := View{
 		Brokers:       []Broker{{ID: "a", State: "serving", Written: Flow{Records: 100}}, {ID: "b", State: "serving"}},
 		Topics:        []Topic{{Name: "orders", Written: Flow{Records: 100, Bytes: 2000}}},
@@ -50,7 +50,7 @@ func TestRatesOfAllBrokers(t *testing.T) {
 	if !reflect.DeepEqual(got, want) {
 		t.Errorf("got  %+v\nwant %+v", got, want)
 	}
-	if got := now.since(before, 0); len(got.Topics)+len(got.Groups) > 0 {
+	if got := now.ratesSince(before, 0); len(got.Topics)+len(got.Groups) > 0 {
 		t.Errorf("0 rows: %+v", got)
 	}
 }
@@ -61,7 +61,7 @@ func TestOneHangs(t *testing.T) {
 		brokers := []*v1.Broker{{Id: "hangs", Alive: true}, {Id: "works", Alive: true}, {Id: "gone"}}
 		began := time.Now()
 		look := func() *sample {
-			return ask(t.Context(), brokers, func(ctx context.Context, b *v1.Broker) ([]byte, error) {
+			return scrapeBrokers(t.Context(), brokers, func(ctx context.Context, b *v1.Broker) ([]byte, error) {
 				if b.GetId() == "hangs" {
 					<-ctx.Done()
 					return nil, ctx.Err()
@@ -73,10 +73,10 @@ func TestOneHangs(t *testing.T) {
 		<-time.After(2 * time.Second)
 		brokers[0].Alive = false
 		now := look()
-		if took := time.Since(began); took != patience+2*time.Second {
+		if took := time.Since(began); took != scrapeTimeout+2*time.Second {
 			t.Errorf("two looks took %v", took)
 		}
-		got := now.since(before, 1).Brokers
+		got := now.ratesSince(before, 1).Brokers
 		if got[1].Written.Records != 100 || got[0].Missing == "" || got[2].Missing == "" || before.missing["hangs"] == "" {
 			t.Errorf("%+v", got)
 		}
@@ -90,7 +90,7 @@ func TestProblemsAreShown(t *testing.T) {
 	s.missing["b"] = "it is away"
 	s.replicas = &v1.Copies{ShortSegments: 14, ShortOpen: 32}
 	var out strings.Builder
-	if err := show(terminal.Streams{Out: &out}, "table", false, s.since(s, 10)); err != nil {
+	if err := printView(terminal.Streams{Out: &out}, "table", false, s.ratesSince(s, 10)); err != nil {
 		t.Fatal(err)
 	}
 	for _, want := range []string{"not_ready", "4 metadata shards", "2 ranges blocked", "14 sealed and 32 open", "b: it is away", "unknown"} {
