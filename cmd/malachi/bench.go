@@ -33,36 +33,38 @@ func newBench(std terminal.Streams) *cobra.Command {
 	var f benchFlags
 	cmd := &cobra.Command{
 		Use:   "bench",
-		Short: "Measure how fast a broker writes and reads, and verify all of it",
-		Long: `Write records to a broker, read every one back, and report rates and latencies beside what this machine can do at all.
+		Short: "Measure throughput and latency",
+		Long: `Produce records, verify them, and report throughput and latency next to the
+machine's disk and network baseline (the floor).
 
-Without --server a broker process is started on a temporary folder and removed again. Every record carries its key, producer, sequence
-and a checksum; a run in which a call failed, a record is missing, changed, doubled or out of its key's order is reported as FAILED,
-without a rate, and exits with 8.
+Without --server, a temporary broker is started. If a call fails, or a record is
+missing, altered, duplicated or out of order, the run is reported as FAILED and
+exits with code 8.
 
-Closed loop (default): each producer sends its next record, or batch, when it may. Open loop (--rate): records are due at fixed times
-whatever the answers do, and a latency begins when its record was due.`,
+By default, producers send as fast as acknowledgements allow (closed loop). With
+--rate, they follow a fixed schedule (open loop), and latency is measured from
+the scheduled time.`,
 		Example: "  malachi bench --in-flight 1\n  malachi bench --record-bytes 256 --batch 100 --producers 32\n  malachi bench --rate 5000/s --topics 100 --consumers 1",
 		Args:    flags.NoArgs,
 		RunE:    func(cmd *cobra.Command, _ []string) error { return runBench(cmd.Context(), f, std) },
 	}
 	fl := cmd.Flags()
-	fl.StringVar(&f.Server, "server", "", "base URL of a running broker (default: a broker process of its own)")
-	fl.StringVar(&f.Ops, "ops", "", "with --server: base URL of its operations port, for the broker's own counters")
-	fl.StringVar(&f.rate, "rate", "", "open loop: records a second over all producers, as 5000 or 5000/s")
+	fl.StringVar(&f.Server, "server", "", "base URL of a running broker (default: start one)")
+	fl.StringVar(&f.Ops, "ops", "", "with --server: base URL of the operations port, for broker metrics")
+	fl.StringVar(&f.rate, "rate", "", "total records per second, such as 5000 or 5000/s")
 	fl.Var(flags.Size(&f.RecordBytes, 1024), "record-bytes", "size of a record's key and value together")
-	fl.Var(flags.Count(&f.Batch, 0), "batch", "records per explicit batch, one batch a request, one under way per producer; 0: the SDK makes the batches")
-	fl.Var(flags.Count(&f.InFlight, 0), "in-flight", "records under way per producer when the SDK makes the batches; 1: one at a time; 0: the SDK's own bound")
-	fl.Var(flags.Count(&f.Producers, 1), "producers", "producers, each with keys of its own")
-	fl.Var(flags.Count(&f.Keys, 16), "keys", "keys of a producer")
-	fl.Var(flags.Count(&f.Topics, 1), "topics", "topics, written in turn")
-	fl.Var(flags.Count(&f.Ranges, 1), "ranges", "ranges of a topic; a power of two")
-	fl.Var(flags.Count(&f.Consumers, 0), "consumers", "consumers of every topic that read along")
+	fl.Var(flags.Count(&f.Batch, 0), "batch", "records per request, with one request in flight per producer; 0 lets the SDK batch")
+	fl.Var(flags.Count(&f.InFlight, 0), "in-flight", "records in flight per producer with SDK batching; 0 uses the SDK's limit")
+	fl.Var(flags.Count(&f.Producers, 1), "producers", "number of producers")
+	fl.Var(flags.Count(&f.Keys, 16), "keys", "distinct keys per producer")
+	fl.Var(flags.Count(&f.Topics, 1), "topics", "number of topics, written round-robin")
+	fl.Var(flags.Count(&f.Ranges, 1), "ranges", "ranges per topic: a power of two")
+	fl.Var(flags.Count(&f.Consumers, 0), "consumers", "concurrent consumers per topic")
 	fl.Var(flags.Duration(&f.Duration, 10*time.Second), "duration", "how long to write")
-	fl.Var(flags.Count(&f.Records, 0), "records", "end after so many records, if the duration does not end first")
+	fl.Var(flags.Count(&f.Records, 0), "records", "stop after this many records, or at --duration")
 	fl.StringVar(&f.Compression, "compression", "none", "none, s2 or zstd; values are random bytes with none, words with the others")
-	fl.BoolVar(&f.ReadPass, "read-pass", false, "read everything once more after the verification, to tell the reading rate")
-	fl.BoolVar(&f.noFloor, "no-floor", false, "do not measure the machine's floor")
+	fl.BoolVar(&f.ReadPass, "read-pass", false, "read all records again to measure read throughput")
+	fl.BoolVar(&f.noFloor, "no-floor", false, "skip the disk and network baseline")
 	fl.StringVar(&f.cpuProfile, "cpu-profile", "", "write the load generator's CPU profile to this file")
 	addCommonBenchFlags(cmd, &f)
 	cmd.AddCommand(newBenchSuite(std))
@@ -70,8 +72,8 @@ whatever the answers do, and a latency begins when its record was due.`,
 }
 
 func addCommonBenchFlags(cmd *cobra.Command, f *benchFlags) {
-	cmd.Flags().StringVar(&f.dir, "dir", "", "where the own broker's folder is made and the disk measured (default: the temporary folder)")
-	f.output = flags.Output(cmd, "table for people, json for programs", "table", "json")
+	cmd.Flags().StringVar(&f.dir, "dir", "", "parent of the temporary data directory (default $TMPDIR)")
+	f.output = flags.Output(cmd, "output format", "table", "json")
 }
 
 func newBenchSuite(std terminal.Streams) *cobra.Command {
@@ -79,9 +81,10 @@ func newBenchSuite(std terminal.Streams) *cobra.Command {
 	var only []string
 	cmd := &cobra.Command{
 		Use:   "suite",
-		Short: "Measure the project's speed targets one after another",
-		Long: "Measure the project's speed targets one after another, each against a broker process of its own, in a few minutes. A missed target\n" +
-			"is a result; a run that failed exits with 8. Nothing else should run on the machine.",
+		Short: "Run the benchmark suite",
+		Long: `Measure the project's performance targets, each against a fresh broker. This
+takes a few minutes and needs an idle machine. A failed run exits with code 8; a
+missed target does not.`,
 		Args: flags.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return runBenchSuite(cmd.Context(), f, only, std) },
 	}
@@ -90,13 +93,13 @@ func newBenchSuite(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-// benchReport is a report.
+// benchReport is the result of a single run or of the suite.
 type benchReport interface {
 	Table(to io.Writer) error
 	OK() bool
 }
 
-// printBench writes a report; one that is not OK is exit.ErrCheck.
+// printBench prints a report, and returns exit.ErrCheck if the run failed.
 func printBench(r benchReport, output string, std terminal.Streams) error {
 	var err error
 	if output == "json" {
@@ -107,7 +110,7 @@ func printBench(r benchReport, output string, std terminal.Streams) error {
 		err = r.Table(std.Out)
 	}
 	if err == nil && !r.OK() {
-		err = fmt.Errorf("bench: the run FAILED and is no measurement: %w", exit.ErrCheck)
+		err = fmt.Errorf("bench: the run FAILED, so its figures are invalid: %w", exit.ErrCheck)
 	}
 	return err
 }
@@ -115,11 +118,11 @@ func printBench(r benchReport, output string, std terminal.Streams) error {
 func runBench(ctx context.Context, f benchFlags, std terminal.Streams) (err error) {
 	if f.rate != "" {
 		if f.Rate, err = values.Decimal(strings.TrimSuffix(f.rate, "/s")); err != nil || f.Rate == 0 {
-			return exit.Usage("--rate %q: want records a second, as 5000 or 5000/s", f.rate)
+			return exit.Usage("--rate %q: want records per second, such as 5000 or 5000/s", f.rate)
 		}
 	}
 	if f.Ops != "" && f.Server == "" {
-		return exit.Usage("--ops goes with --server")
+		return exit.Usage("--ops requires --server")
 	}
 	for name, to := range map[string]*string{"--server": &f.Server, "--ops": &f.Ops} {
 		if *to != "" {
@@ -149,7 +152,7 @@ func runBench(ctx context.Context, f benchFlags, std terminal.Streams) (err erro
 	return printBench(r, f.output.Value, std)
 }
 
-// benchOnce starts a broker if need be, measures the floor while it is idle, and runs.
+// benchOnce starts a broker if needed, measures the baseline while it is idle, and runs the load.
 func benchOnce(ctx context.Context, f benchFlags, std terminal.Streams) (_ *bench.Report, err error) {
 	dir := f.dir
 	if f.Server == "" {

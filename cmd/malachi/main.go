@@ -1,7 +1,6 @@
-// Command malachi is the broker and its command line.
+// Command malachi is the broker and its CLI.
 //
-// main owns the signals: the first SIGINT, SIGTERM or SIGHUP ends the command's context, so that it can say what it has done; the second ends the
-// process. Nothing here survives a crash; what must is the broker's.
+// The first SIGINT, SIGTERM or SIGHUP cancels the command's context, so that it can stop cleanly and report its progress. A second signal terminates the process.
 package main
 
 import (
@@ -15,7 +14,7 @@ import (
 
 func main() {
 	signals := []os.Signal{os.Interrupt, syscall.SIGTERM}
-	if !signal.Ignored(syscall.SIGHUP) { // as nohup has it: then a closed terminal ends nothing
+	if !signal.Ignored(syscall.SIGHUP) { // respect nohup
 		signals = append(signals, syscall.SIGHUP)
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), signals...)

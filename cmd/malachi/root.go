@@ -22,7 +22,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/top"
 )
 
-// version is set by the Makefile. The go command knows that of other builds.
+// version is set by the Makefile. Other builds take it from the module's build information.
 var version = "devel"
 
 func init() {
@@ -31,7 +31,7 @@ func init() {
 	}
 }
 
-// run carries out one command line and returns its exit code.
+// run executes a command line and returns its exit code.
 func run(ctx context.Context, args []string, std terminal.Streams) int {
 	root := newRoot(std)
 	root.SetArgs(args)
@@ -45,9 +45,9 @@ func run(ctx context.Context, args []string, std terminal.Streams) int {
 func newRoot(std terminal.Streams) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "malachi",
-		Short: "A log service: topics of ordered records, durable when acknowledged",
-		Long: "Malachi is a log service: topics of ordered records, durable when acknowledged.\n\n" +
-			"Data goes to stdout, everything else to stderr. Exit codes: " + exitCodes(),
+		Short: "A replicated log service with tiered storage",
+		Long: "Malachi is a replicated log service with tiered storage.\n\n" +
+			"Data goes to stdout, and messages to stderr.\n\n" + exitCodes(),
 		SilenceErrors: true,
 		SilenceUsage:  true,
 		Version:       version,
@@ -58,9 +58,9 @@ func newRoot(std terminal.Streams) *cobra.Command {
 	root.SetOut(std.Out)
 	root.SetErr(std.Err)
 	root.SetFlagErrorFunc(explainFlagError)
-	root.PersistentFlags().String("server", "", "base URL or host:port of a broker, or several with commas between them (default $MALACHI_SERVER, else "+session.DefaultServer+")")
-	root.PersistentFlags().String("profile", "", "a cluster by the `NAME` that malachi profile set has given it (default $MALACHI_PROFILE, else the one in use)")
-	root.PersistentFlags().String("tls-ca", "", "PEM `FILE` with the authorities of the brokers' certificates (default $MALACHI_TLS_CA, else this machine's)")
+	root.PersistentFlags().String("server", "", "comma-separated broker URLs or host:port addresses (default $MALACHI_SERVER, or "+session.DefaultServer+")")
+	root.PersistentFlags().String("profile", "", "`NAME` of a connection profile (default $MALACHI_PROFILE, or the current profile)")
+	root.PersistentFlags().String("tls-ca", "", "PEM `FILE` with the CAs to trust (default $MALACHI_TLS_CA, or the system's CAs)")
 	root.PersistentFlags().Bool("no-discovery", false, "use only the brokers of --server, not the addresses that they advertise")
 	root.AddCommand(server.Commands(std, version)...)
 	root.AddCommand(records.Commands(std)...)
@@ -94,7 +94,7 @@ func exitCodes() string {
 	return b.String() + "."
 }
 
-// checkHelpTopic refuses words that are no command.
+// checkHelpTopic rejects arguments of the help command that do not name a command.
 func checkHelpTopic(cmd *cobra.Command, args []string) error {
 	found, rest, err := cmd.Root().Find(args)
 	if err == nil && len(rest) == 0 {
@@ -114,7 +114,7 @@ var kafkaFlags = map[string]string{
 	"from-beginning":   "--from earliest of malachi consume",
 }
 
-// explainFlagError is the error of a flag that does not exist or does not parse.
+// explainFlagError turns a flag parsing error into a usage error with a suggestion.
 func explainFlagError(cmd *cobra.Command, err error) error {
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
 	if !ok {
@@ -126,7 +126,7 @@ func explainFlagError(cmd *cobra.Command, err error) error {
 	if use := kafkaFlags[name]; use != "" {
 		return exit.Usage("%s has no flag --%s; use %s", cmd.CommandPath(), name, use)
 	}
-	if len(name) == 1 { // nearness means nothing for one letter
+	if len(name) == 1 { // edit distance is meaningless for one letter
 		return exit.Usage("%s has no flag -%s; see %s --help", cmd.CommandPath(), name, cmd.CommandPath())
 	}
 	return exit.Usage("%s has no flag --%s%s", cmd.CommandPath(), name, flags.DidYouMean("--"+name, names, "see "+cmd.CommandPath()+" --help"))

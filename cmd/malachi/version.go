@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage/datadir"
 )
 
-// moduleVersion is what a build without a version is of: the release that `go install` was asked for, or the commit that it was made from.
+// moduleVersion returns the version that the go command recorded in the binary, or "devel".
 func moduleVersion(info *debug.BuildInfo) string {
 	if v := info.Main.Version; v != "" && v != "(devel)" {
 		return v
@@ -23,7 +23,7 @@ func moduleVersion(info *debug.BuildInfo) string {
 }
 
 func newVersion(std terminal.Streams) *cobra.Command {
-	cmd := &cobra.Command{Use: "version", Short: "Show what this build is and which data it knows", Args: flags.NoArgs}
+	cmd := &cobra.Command{Use: "version", Short: "Show the version, data format and feature level", Args: flags.NoArgs}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(*cobra.Command, []string) error {
 		v := struct {

@@ -28,11 +28,11 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// initTimeout bounds a founding: it asks everybody twice, and a bucket that may not answer.
+// initTimeout allows a bootstrap to contact every seed twice and to wait for an unreachable bucket.
 const initTimeout = time.Minute
 
 func newCluster(std terminal.Streams) *cobra.Command {
-	return flags.Group("cluster", "Found a cluster, show it, raise its level, recover it", newClusterInit(std), newClusterStatus(std), newClusterLevel(std), offline.NewClusterRecover(std))
+	return flags.Group("cluster", "Bootstrap, inspect, upgrade and recover a cluster", newClusterInit(std), newClusterStatus(std), newClusterLevel(std), offline.NewClusterRecover(std))
 }
 
 func newClusterInit(std terminal.Streams) *cobra.Command {
@@ -41,18 +41,20 @@ func newClusterInit(std terminal.Streams) *cobra.Command {
 		ignore bool
 	)
 	cmd := &cobra.Command{
-		Use: "init RPC-ADDRESS", Short: "Have one broker of no cluster found one",
-		Long: "Have the broker that listens for other brokers at this address (its rpc port) found a cluster. It must belong to none; it asks\n" +
-			"first whom its configuration and its bucket name, and refuses if one of them has a cluster or cannot be asked.",
+		Use: "init RPC-ADDRESS", Short: "Bootstrap a new cluster on an uninitialized broker",
+		Long: `Bootstrap a new cluster on the uninitialized broker at this rpc address.
+
+The broker first contacts the brokers in its configuration and its bucket. It
+refuses if one of them already belongs to a cluster or is unreachable.`,
 		Example: "  malachi cluster init 127.0.0.1:4042", Args: flags.OneArg("address"),
 	}
-	cmd.Flags().StringVar(&files.Cert, "tls-cert", "", "certificate to show, a PEM `FILE`")
-	cmd.Flags().StringVar(&files.Key, "tls-key", "", "its private key")
-	cmd.Flags().BoolVar(&ignore, "ignore-unreachable", false, "found although somebody cannot be asked: only if you know that none of them, nor any other broker of their cluster, will ever come")
+	cmd.Flags().StringVar(&files.Cert, "tls-cert", "", "PEM `FILE` with a broker certificate, for mTLS")
+	cmd.Flags().StringVar(&files.Key, "tls-key", "", "PEM `FILE` with the private key of --tls-cert")
+	cmd.Flags().BoolVar(&ignore, "ignore-unreachable", false, "bootstrap despite unreachable brokers; use only if their cluster will never return")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		secure := files.Cert != "" || files.Key != ""
 		if !secure && cmd.Flags().Changed("tls-ca") {
-			return exit.Usage("--tls-ca alone is not enough between brokers: show a broker's certificate with --tls-cert and --tls-key")
+			return exit.Usage("the rpc port requires mTLS: pass a broker's certificate with --tls-cert and --tls-key")
 		}
 		peers := rpc.NewPeers(func(storage.BrokerID) (string, bool) { return "", false }, nil)
 		if secure {
@@ -62,7 +64,7 @@ func newClusterInit(std terminal.Streams) *cobra.Command {
 				return exit.AsUsage(err)
 			}
 			if !source.Mutual() {
-				return exit.Usage("--tls-ca is needed beside --tls-cert and --tls-key")
+				return exit.Usage("--tls-cert and --tls-key require --tls-ca")
 			}
 			peers = rpc.NewPeers(func(storage.BrokerID) (string, bool) { return "", false }, source.Transport())
 		}
@@ -74,12 +76,12 @@ func newClusterInit(std terminal.Streams) *cobra.Command {
 		switch {
 		case err == nil:
 		case errors.As(err, &ce) && ce.IsRemote():
-			return fmt.Errorf("found a cluster at %s: %w: %s", args[0], storage.ErrConflict, ce.Message())
-		case !secure && ce != nil && ce.Code() == connect.CodeInternal: // something answers, and not as a broker does without TLS
-			return fmt.Errorf("found a cluster at %s: %w: it seems to speak TLS: show a broker's certificate with --tls-cert and --tls-key, and name its"+
-				" authorities with --tls-ca: %s", args[0], storage.ErrUnavailable, ce.Message())
+			return fmt.Errorf("bootstrap a cluster at %s: %w: %s", args[0], storage.ErrConflict, ce.Message())
+		case !secure && ce != nil && ce.Code() == connect.CodeInternal: // the response is not that of a plaintext broker
+			return fmt.Errorf("bootstrap a cluster at %s: %w: the broker seems to require TLS: "+
+				"pass --tls-cert, --tls-key and --tls-ca: %s", args[0], storage.ErrUnavailable, ce.Message())
 		default:
-			return fmt.Errorf("found a cluster at %s: no broker answers there: %w: %w", args[0], storage.ErrUnavailable, err)
+			return fmt.Errorf("bootstrap a cluster at %s: no broker responds: %w: %w", args[0], storage.ErrUnavailable, err)
 		}
 		terminal.Say(std.Out, "%s", hex.EncodeToString(res.GetClusterId()))
 		return nil
@@ -89,10 +91,12 @@ func newClusterInit(std terminal.Streams) *cobra.Command {
 
 func newClusterStatus(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "status", Short: "Show brokers, metadata groups and what they wait for", Args: flags.NoArgs,
-		Long: "Show brokers, metadata groups and what they wait for.\n\n" +
-			"SHORT OF COPIES are closed segments with fewer copies, on brokers that are there, than their policy wants; MISSING are the bytes of these\n" +
-			"copies. OPEN WITH TOO FEW are such segments that take records now.",
+		Use: "status", Short: "Show brokers, replication and metadata shards", Args: flags.NoArgs,
+		Long: `Show the brokers, replication health, and the metadata's Raft groups.
+
+UNDER-REPLICATED counts sealed segments with fewer live replicas than their
+policy requires, and MISSING is the size of the missing replicas in bytes.
+UNDER-REPLICATED OPEN counts open segments with too few replicas.`,
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -107,10 +111,10 @@ func newClusterStatus(std terminal.Streams) *cobra.Command {
 			brokerTable(resp.GetBrokers())(row)
 			row()
 			c := resp.GetCopies()
-			row("SHORT OF COPIES", "MISSING", "BEING COPIED", "BYTES", "OPEN WITH TOO FEW")
+			row("UNDER-REPLICATED", "MISSING", "BEING COPIED", "BYTES", "UNDER-REPLICATED OPEN")
 			row(c.GetShortSegments(), c.GetMissingBytes(), c.GetComing(), c.GetComingBytes(), c.GetShortOpen())
 			row()
-			row("GROUP", "LEADER", "VOTERS", "NON-VOTING", "APPLIED", "WAITS FOR")
+			row("RAFT GROUP", "LEADER", "VOTERS", "NON-VOTING", "APPLIED", "WAITS FOR")
 			for _, g := range resp.GetGroups() {
 				name := "root"
 				if g.GetVnode() >= 0 {
@@ -129,11 +133,11 @@ func clusterStatus(cmd *cobra.Command) (*v1.GetClusterStatusResponse, error) {
 
 func brokerTable(brokers []*v1.Broker) func(row func(...any)) {
 	return func(row func(...any)) {
-		row("BROKER", "BOOT", "STATE", "THERE", "STORAGE", "API", "ATTRIBUTES", "VERSION", "WAITS FOR")
+		row("BROKER", "BOOT", "STATE", "ALIVE", "STORAGE", "API", "ATTRIBUTES", "VERSION", "WAITS FOR")
 		for _, b := range brokers {
 			there := "yes"
 			if !b.GetAlive() {
-				there = "gone for " + b.GetAbsent().AsDuration().String()
+				there = "down for " + b.GetAbsent().AsDuration().String()
 			} else if b.GetState() == "degraded" {
 				there = "DEGRADED"
 			}
@@ -142,15 +146,15 @@ func brokerTable(brokers []*v1.Broker) func(row func(...any)) {
 	}
 }
 
-// storageText is how a broker's storage is, for people.
+// storageText formats a broker's storage health and free space.
 func storageText(b *v1.Broker) string {
 	words := map[string]string{
-		"": "not known", "serving": "ok", "degraded": "ok",
+		"": "unknown", "serving": "ok", "degraded": "ok",
 		"disk_full": "DISK FULL", "disk_hung": "DISK HUNG", "storage_failed": "FAILED",
 	}
 	word := words[b.GetState()]
 	if word == "" {
-		word = b.GetState() // of a later version
+		word = b.GetState() // a state from a newer version
 	}
 	if b.GetDiskTotalBytes() > 0 {
 		word += ", " + terminal.Size(b.GetDiskFreeBytes()) + " free"
@@ -160,19 +164,20 @@ func storageText(b *v1.Broker) string {
 
 func newClusterLevel(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "level N", Short: "Raise the level of commands and formats: there is no way back",
-		Long: "Raise the level of the cluster's commands and formats. Every broker must understand it, dead ones included; a build that does not is\n" +
-			"refused from then on.",
+		Use: "level N", Short: "Raise the cluster's feature level",
+		Long: `Raise the cluster's feature level. Every broker, including any that is offline,
+must support the new level. This cannot be undone, and prevents a downgrade to
+versions without that level.`,
 		Args: flags.OneArg("level"),
 	}
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		n, err := values.Count[int32](args[0])
 		if err != nil || n == 0 {
-			return exit.Usage("level %q: want a whole number from 1 on", args[0])
+			return exit.Usage("level %q: want a positive integer", args[0])
 		}
 		_, err = session.Call(cmd, "raise level", api.RaiseLevel, &v1.RaiseLevelRequest{Level: n})
 		if err == nil {
-			terminal.Say(std.Err, "the cluster is at level %d", n)
+			terminal.Say(std.Err, "the cluster is at feature level %d", n)
 		}
 		return err
 	}
@@ -192,23 +197,25 @@ func newBroker(std terminal.Streams) *cobra.Command {
 		}
 		return cmd
 	}
-	return flags.Group("broker", "List brokers, drain and decommission them", newBrokerList(std),
-		state("drain", "Move open segments off a broker, and place none there",
-			"Move open segments off a broker, and place none there, until it is activated again. `malachi broker list` shows what is left.", "draining"),
-		newDecommission(std, state("decommission", "Take a broker out of the cluster for ever",
-			"Move everything off a broker, then take it out of the cluster for ever. `malachi broker list` shows what it waits for. A broker that is\n"+
-				"draining is activated first: the two exclude each other.", "decommissioning")),
-		state("activate", "Take back a drain or decommission", "Take back a drain or decommission that has not ended.", "active"),
+	return flags.Group("broker", "List, drain and decommission brokers", newBrokerList(std),
+		state("drain", "Move writes off a broker",
+			`Move open segments off a broker, and place no new ones on it until it is
+activated. "malachi broker list" shows the progress.`, "draining"),
+		newDecommission(std, state("decommission", "Permanently remove a broker from the cluster",
+			`Move all replicas off a broker, then permanently remove it from the cluster.
+"malachi broker list" shows the progress.
+
+If the broker is draining, run "malachi broker activate" first.`, "decommissioning")),
+		state("activate", "Cancel a drain or decommission", "End a drain, or cancel an unfinished decommission.", "active"),
 		newClearFailed(std))
 }
 
-// decommissionPollInterval is between two looks at a broker that leaves.
 const decommissionPollInterval = 500 * time.Millisecond
 
-// newDecommission gives the command a flag to wait until the broker has left.
+// newDecommission adds --wait to the decommission command.
 func newDecommission(std terminal.Streams, cmd *cobra.Command) *cobra.Command {
 	decommission := cmd.RunE
-	waits := cmd.Flags().Bool("wait", false, "return once the broker has left, and tell meanwhile what it waits for; --server must name another one")
+	waits := cmd.Flags().Bool("wait", false, "report progress until the broker has left; --server must be another broker")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := decommission(cmd, args); err != nil || !*waits {
 			return err
@@ -225,7 +232,7 @@ func newDecommission(std terminal.Streams, cmd *cobra.Command) *cobra.Command {
 			}
 			b := resp.GetBrokers()[i]
 			if b.GetAdministrativeState() != "decommissioning" {
-				return fmt.Errorf("broker %s is %s again: somebody has taken the order back: %w", args[0], b.GetAdministrativeState(), storage.ErrConflict)
+				return fmt.Errorf("broker %s is %s again: the decommission was cancelled: %w", args[0], b.GetAdministrativeState(), storage.ErrConflict)
 			}
 			if text := strings.Join(b.GetWaits(), "; "); text != reported && text != "" {
 				reported = text
@@ -238,15 +245,16 @@ func newDecommission(std terminal.Streams, cmd *cobra.Command) *cobra.Command {
 
 func newClearFailed(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "clear-failed BROKER", Short: "Have a broker whose storage has failed recover its folder",
-		Long: "Have a broker whose storage has failed recover its folder and serve again, without a restart of its process. Do this once the cause\n" +
-			"is removed: what is on the disk is verified, written again and synced first, and a disk that still fails fails again.",
+		Use: "clear-failed BROKER", Short: "Return a broker to service after a storage failure",
+		Long: `Return a broker to service after a storage failure, without a restart. Repair
+the disk first. The broker verifies, rewrites and fsyncs its data before it
+accepts writes.`,
 		Args: flags.OneArg("broker"),
 	}
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		_, err := session.Call(cmd, "clear failed storage", api.ClearFailed, &v1.ClearFailedRequest{Broker: args[0]})
 		if err == nil {
-			terminal.Say(std.Err, "broker %s recovers its folder: /readyz says when it serves", args[0])
+			terminal.Say(std.Err, "broker %s is recovering its data directory: check /readyz", args[0])
 		}
 		return err
 	}

@@ -18,18 +18,18 @@ import (
 )
 
 func newPolicy(std terminal.Streams) *cobra.Command {
-	return flags.Group("policy", "Create, list, describe, update, preview and delete policies: how topics are kept",
+	return flags.Group("policy", "Manage replication, retention and tiering policies",
 		newPolicyCreate(std), newPolicyList(std), newPolicyDescribe(std), newPolicyUpdate(std), newPolicyPreview(std), newPolicyDelete(std))
 }
 
-// requireSettingFlag refuses an update or preview without a setting.
+// requireSettingFlag returns a usage error unless a policy setting was given.
 func requireSettingFlag(cmd *cobra.Command) error {
 	for _, p := range settings.All {
 		if cmd.Flags().Changed(flagName(p.Name)) {
 			return nil
 		}
 	}
-	return exit.Usage("%s: nothing to change: give a flag", cmd.CommandPath())
+	return exit.Usage("%s: nothing to change: pass at least one setting", cmd.CommandPath())
 }
 
 func policyTable(p *v1.Policy) func(row func(...any)) {
@@ -45,7 +45,7 @@ func policyTable(p *v1.Policy) func(row func(...any)) {
 
 func newPolicyCreate(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "create NAME", Short: "Create a policy; what no flag sets it inherits from \"default\"",
+		Use: "create NAME", Short: "Create a policy; unset settings are inherited from \"default\"",
 		Example: "  malachi policy create week --retention-max-age 7d\n  malachi topic create clicks --policy week",
 		Args:    flags.OneArg("policy"),
 	}
@@ -61,14 +61,14 @@ func newPolicyCreate(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		if settings.KeepNothing(resp.GetPolicy().GetEffective()) {
-			terminal.Say(std.Err, "malachi: policy %s has a retention of 0: records are deleted as soon as their segment is closed", args[0])
+			terminal.Say(std.Err, "malachi: policy %s has a retention of 0: records are deleted as soon as their segment is sealed", args[0])
 		}
 		return terminal.Show(std.Out, out.Value, resp, policyTable(resp.GetPolicy()))
 	}
 	return cmd
 }
 
-// listPolicies gets all.
+// listPolicies returns the policies of all pages.
 func listPolicies(ctx context.Context, s *session.Session) (*v1.ListPoliciesResponse, error) {
 	all, page := &v1.ListPoliciesResponse{}, &v1.PageRequest{PageSize: listPage}
 	for {
@@ -84,7 +84,7 @@ func listPolicies(ctx context.Context, s *session.Session) (*v1.ListPoliciesResp
 }
 
 func newPolicyList(std terminal.Streams) *cobra.Command {
-	cmd := &cobra.Command{Use: "list", Aliases: []string{"ls"}, Short: "List policies by name, with what each sets itself", Args: flags.NoArgs}
+	cmd := &cobra.Command{Use: "list", Aliases: []string{"ls"}, Short: "List policies and their explicit settings", Args: flags.NoArgs}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		s, err := session.Open(cmd, client.Config{})
@@ -114,7 +114,7 @@ func newPolicyList(std terminal.Streams) *cobra.Command {
 
 func newPolicyDescribe(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "describe NAME", Aliases: []string{"show"}, Short: "Show a policy: every setting with the value that counts, and where it comes from",
+		Use: "describe NAME", Aliases: []string{"show"}, Short: "Show a policy's effective settings and their sources",
 		Example: "  malachi policy describe default", Args: flags.OneArg("policy"), ValidArgsFunction: completePolicy,
 	}
 	out := flags.MessageOutput(cmd)
@@ -134,19 +134,22 @@ func describePolicy(cmd *cobra.Command, name string) (*v1.DescribePolicyResponse
 
 func newPolicyUpdate(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "update NAME", Short: "Change settings of a policy; the others stay",
-		Long: "Change settings of a policy; the others stay. It counts at once, for old segments too: see malachi policy preview. Open segments keep the\n" +
-			"replicas and the quorum that they were opened with: where the change asks for other ones, their ranges go on in new segments.\n\n" +
-			"A retention of 0 deletes all records. It asks before that; --yes skips the question, and is needed without a terminal.",
-		Example: "  malachi policy update default --replication-factor 3\n  malachi policy update week --retention-max-age 14d --segment-max-age inherit",
-		Args:    flags.OneArg("policy"), ValidArgsFunction: completePolicy,
+		Use: "update NAME", Short: "Change settings of a policy",
+		Long: `Change the given settings of a policy. Changes apply immediately, to existing
+segments too; run "malachi policy preview" first. If the replication settings
+change, open segments are sealed and replaced.
+
+A retention of 0 deletes all records, and needs confirmation or --yes.`,
+		Example: `  malachi policy update default --replication-factor 3
+  malachi policy update week --retention-max-age 14d --segment-max-age inherit`,
+		Args: flags.OneArg("policy"), ValidArgsFunction: completePolicy,
 	}
 	var (
 		version uint64
 		yes     bool
 	)
-	cmd.Flags().Var(flags.Count(&version, 0), "expect-version", "change it only if it has this version; 0 for any")
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask")
+	cmd.Flags().Var(flags.Count(&version, 0), "expect-version", "fail unless the policy has this version; 0 for any")
+	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation")
 	read := policyFlags(cmd.Flags())
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -174,7 +177,7 @@ func confirmUpdate(cmd *cobra.Command, std terminal.Streams, yes bool, name stri
 	after := &v1.PolicySettings{RetentionMaxAge: set.GetRetentionMaxAge(), RetentionMaxBytes: set.GetRetentionMaxBytes()}
 	age, bytes := slices.Contains(unset, "retention_max_age"), slices.Contains(unset, "retention_max_bytes")
 	if name == "default" {
-		return confirmZeroRetention(cmd.Context(), std, yes, after, "all topics whose own policy does not set it")
+		return confirmZeroRetention(cmd.Context(), std, yes, after, "all topics that inherit it")
 	}
 	if age || bytes {
 		base, err := describePolicy(cmd, "default")
@@ -193,13 +196,13 @@ func confirmUpdate(cmd *cobra.Command, std terminal.Streams, yes bool, name stri
 
 func newPolicyPreview(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "preview NAME", Short: "Show what a change would delete, upload and evict, and change nothing",
-		Long: "Show what would be deleted, uploaded and evicted at once, of which topics, if the policy were changed by these flags; with --topic, if that\n" +
-			"topic were bound to the policy.",
+		Use: "preview NAME", Short: "Show what a change would delete, upload and evict",
+		Long: `Show what would immediately be deleted, uploaded and evicted if the policy had
+these settings, or if --topic were bound to it. Nothing is changed.`,
 		Example: "  malachi policy preview week --retention-max-age 3d\n  malachi policy preview week --topic clicks",
 		Args:    flags.OneArg("policy"), ValidArgsFunction: completePolicy,
 	}
-	topic := cmd.Flags().String("topic", "", "a topic that would be bound to the policy")
+	topic := cmd.Flags().String("topic", "", "preview binding this topic to the policy")
 	read := policyFlags(cmd.Flags())
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -235,14 +238,17 @@ func newPolicyPreview(std terminal.Streams) *cobra.Command {
 
 func newPolicyDelete(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "delete NAME", Short: "Delete a policy that no topic is bound to",
-		Long: "Delete a policy that no topic is bound to. With --force also one that is in use: then nothing of its topics expires, is uploaded or evicted\n" +
-			"until they are bound to another, and ranges that were never written cannot be.",
+		Use: "delete NAME", Short: "Delete an unused policy",
+		Long: `Delete a policy that no topic uses.
+
+If --force deletes a policy in use, retention, uploads and eviction stop for its
+topics until they are bound to another. Their ranges that were never written
+refuse writes.`,
 		Args: flags.OneArg("policy"), ValidArgsFunction: completePolicy,
 	}
-	force := cmd.Flags().Bool("force", false, "also while topics are bound to it, or while that cannot be told")
+	force := cmd.Flags().Bool("force", false, "delete the policy even if it is, or may be, in use")
 	var expect uint64
-	cmd.Flags().Var(flags.Count(&expect, 0), "expect-version", "delete it only if it has this version; 0 for any")
+	cmd.Flags().Var(flags.Count(&expect, 0), "expect-version", "fail unless the policy has this version; 0 for any")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		_, err := session.Call(cmd, "delete policy", api.DeletePolicy, &v1.DeletePolicyRequest{Name: args[0], ExpectVersion: expect, Force: *force})
 		if err == nil {
@@ -253,7 +259,7 @@ func newPolicyDelete(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-// completePolicy offers the names of policies to the shell. Without a broker there are none.
+// completePolicy provides shell completion of policy names.
 func completePolicy(cmd *cobra.Command, args []string, word string) ([]cobra.Completion, cobra.ShellCompDirective) {
 	if len(args) > 0 {
 		return nil, cobra.ShellCompDirectiveNoFileComp
@@ -263,7 +269,7 @@ func completePolicy(cmd *cobra.Command, args []string, word string) ([]cobra.Com
 		return nil, cobra.ShellCompDirectiveError
 	}
 	defer s.Quit()
-	s.Tell = nil // a shell must not hang
+	s.Tell = nil // completion must not wait for a starting broker
 	all, err := listPolicies(cmd.Context(), s)
 	if err != nil {
 		return nil, cobra.ShellCompDirectiveError

@@ -13,19 +13,19 @@ import (
 	"github.com/malachilog/malachi/internal/settings"
 )
 
-// wordInherit stands for what is no value. A setting that is not given is unset.
+// wordInherit is the flag value that unsets a setting.
 const wordInherit = "inherit"
 
-// confirmZeroRetention asks before settings count that keep nothing of what they are for.
+// confirmZeroRetention asks for confirmation if s has a retention of 0. The argument of describes the affected topics.
 func confirmZeroRetention(ctx context.Context, std terminal.Streams, yes bool, s *v1.PolicySettings, of string) error {
 	if !settings.KeepNothing(s) {
 		return nil
 	}
-	terminal.Say(std.Err, "malachi: a retention of 0 deletes all records of %s as soon as their segments are closed; off keeps them", of)
-	return flags.Confirm(ctx, std, yes, "Delete them? There is no way back.")
+	terminal.Say(std.Err, "malachi: a retention of 0 deletes all records of %s as soon as their segments are sealed; off keeps them", of)
+	return flags.Confirm(ctx, std, yes, "Delete them? This cannot be undone.")
 }
 
-// policyFlags adds a flag for each setting, and returns what reads them: what is set, and the names of what is to be inherited.
+// policyFlags adds a flag for each setting. The returned function parses them into the settings to set and the names to unset.
 func policyFlags(f *pflag.FlagSet) func() (*v1.PolicySettings, []string, error) {
 	words := map[string]*string{}
 	for _, p := range settings.All {

@@ -19,10 +19,10 @@ func newRange(std terminal.Streams) *cobra.Command {
 	return flags.Group("range", "List, split and merge the ranges of a topic", newRangeList(std), newRangeSplit(std), newRangeMerge(std))
 }
 
-// rangeTable shows ranges, one a row.
+// rangeTable renders one row per range.
 func rangeTable(ranges ...*v1.Range) func(row func(...any)) {
 	return func(row func(...any)) {
-		row("RANGE", "SEQ", "SLICE", "STATE", "START", "COMMITTED", "SEGMENTS", "CLOSED", "BLOCKED BY")
+		row("RANGE", "SEQ", "SLICE", "STATE", "START", "COMMITTED", "SEGMENTS", "SEALED SIZE", "BLOCKED BY")
 		for _, r := range ranges {
 			row(r.GetId(), r.GetSeq(), sliceText(r.GetSlice()), r.GetState(), r.GetStart(), r.CommittedEnd, r.GetSegments(), terminal.Size(r.GetClosedBytes()), r.GetBlockedBy())
 		}
@@ -31,19 +31,22 @@ func rangeTable(ranges ...*v1.Range) func(row func(...any)) {
 
 func newRangeList(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "list [TOPIC]", Aliases: []string{"ls"}, Short: "List the ranges of a topic, or all that cannot be written now",
-		Long: "List the ranges of a topic that take its records. --all adds those that have ended.\n" +
-			"--blocked lists ranges of all topics that cannot be written now, and what each waits for. Exit code 6: some metadata groups do not answer, so the list may lack some.",
+		Use: "list [TOPIC]", Aliases: []string{"ls"}, Short: "List a topic's ranges, or all blocked ranges",
+		Long: `List the active ranges of a topic.
+
+With --blocked and no topic, list all ranges that are not accepting writes, with
+the cause. Exit code 6 means that some metadata shards did not respond, so the
+list may be incomplete.`,
 		Example: "  malachi range list orders\n  malachi range list --blocked",
 		Args:    cobra.MaximumNArgs(1), ValidArgsFunction: session.CompleteTopic,
 	}
-	blocked := cmd.Flags().Bool("blocked", false, "only what cannot be written now")
-	all := cmd.Flags().Bool("all", false, "ranges that have ended, too")
+	blocked := cmd.Flags().Bool("blocked", false, "list only ranges that are not accepting writes")
+	all := cmd.Flags().Bool("all", false, "include sealed ranges")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		switch {
 		case len(args) == 0 && !*blocked:
-			return exit.Usage("malachi range list: name the topic, or say --blocked for the ranges of all topics that cannot be written now")
+			return exit.Usage("malachi range list: name the topic, or pass --blocked for the blocked ranges of all topics")
 		case len(args) == 0:
 			return listBlocked(cmd, std, out.Value)
 		}
@@ -69,8 +72,7 @@ func newRangeList(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-// markBlocked adds what other brokers know: a topic's description has only the
-// answering broker's view of what is blocked.
+// markBlocked fills in BlockedBy from all coordinators. DescribeTopic has only the responding broker's view.
 func markBlocked(cmd *cobra.Command, ranges []*v1.Range) error {
 	resp, err := session.Call(cmd, "list blocked ranges", api.ListBlockedRanges, &v1.ListBlockedRangesRequest{})
 	for _, b := range resp.GetRanges() {
@@ -92,8 +94,8 @@ func listBlocked(cmd *cobra.Command, std terminal.Streams, format string) error 
 			row(r.GetTopic(), r.GetRange(), r.GetBy())
 		}
 	})
-	if silent := resp.GetUnansweredVnodes(); err == nil && len(silent) > 0 { // what is not known must not look like "none"
-		err = fmt.Errorf("%d of the metadata groups do not answer (%s), so there may be more; see malachi cluster status: %w",
+	if silent := resp.GetUnansweredVnodes(); err == nil && len(silent) > 0 { // an incomplete list must not look complete
+		err = fmt.Errorf("%d metadata shards did not respond (%s), so the list may be incomplete; see malachi cluster status: %w",
 			len(silent), joinNumbers(silent), storage.ErrUnavailable)
 	}
 	return err
@@ -101,9 +103,11 @@ func listBlocked(cmd *cobra.Command, std terminal.Streams, format string) error 
 
 func newRangeSplit(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "split TOPIC SEQ", Short: "Replace a range by its two halves",
-		Long: "Replace a range by its two halves, so that two brokers share its work. Writing and reading go on, and the records of each key keep their order.\n" +
-			"SEQ is the range's number, as malachi range list shows it. The same command again shows the same halves.",
+		Use: "split TOPIC SEQ", Short: "Split a range in half",
+		Long: `Split a range in half, so that two brokers can share its load. Producers and
+consumers keep running, and per-key order is preserved.
+
+SEQ is the number from "malachi range list". The command is idempotent.`,
 		Example: "  malachi range split orders 0", Args: flags.TopicAnd("number of the range", 1), ValidArgsFunction: session.CompleteTopic,
 	}
 	out := flags.MessageOutput(cmd)
@@ -119,9 +123,12 @@ func newRangeSplit(std terminal.Streams) *cobra.Command {
 
 func newRangeMerge(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "merge TOPIC SEQ SEQ", Short: "Replace two halves by the range that they make",
-		Long: "Replace two halves by the range that they make. Writing and reading go on, and the records of each key keep their order.\n" +
-			"Two ranges are halves of one if their slices differ in the last digit only, such as 10/2 and 11/2.",
+		Use: "merge TOPIC SEQ SEQ", Short: "Merge two sibling ranges",
+		Long: `Merge two sibling ranges. Producers and consumers keep running, and per-key
+order is preserved.
+
+Ranges are siblings if their slices differ only in the last bit, such as 10/2
+and 11/2.`,
 		Example: "  malachi range merge orders 1 2", Args: flags.TopicAnd("numbers of the two ranges", 2), ValidArgsFunction: session.CompleteTopic,
 	}
 	out := flags.MessageOutput(cmd)

@@ -17,11 +17,11 @@ import (
 )
 
 func newSegment(std terminal.Streams) *cobra.Command {
-	return flags.Group("segment", "List segments; dump, verify and mend their files",
+	return flags.Group("segment", "List, inspect and repair segments",
 		newSegmentList(std), newSegmentResolve(std), offline.NewSegmentDump(std), offline.NewSegmentVerify(std), offline.NewSegmentRebuild(std))
 }
 
-// sliceText is a slice for people.
+// sliceText formats a slice as bits and depth, such as 10/2.
 func sliceText(s *v1.KeySlice) string {
 	return storage.Slice{Prefix: s.GetPrefix(), Depth: uint8(min(s.GetDepth(), storage.MaxDepth+1))}.String()
 }
@@ -32,9 +32,11 @@ func newSegmentList(std terminal.Streams) *cobra.Command {
 		Use:               "list TOPIC",
 		ValidArgsFunction: session.CompleteTopic,
 		Aliases:           []string{"ls"},
-		Short:             "List a topic's segments, or those in a data folder",
-		Long: "List a topic's segments as the cluster knows them; or, with --data, the segment files in the data folder of a broker that does\n" +
-			"not run, of one topic or of all. In a folder a file without a valid footer counts as open, and its end is not known.",
+		Short:             "List the segments of a topic or a data directory",
+		Long: `List a topic's segments from the cluster's metadata.
+
+With --data, list the segment files of a stopped broker instead; TOPIC is then
+optional. A file without a valid footer is shown as open, without an end.`,
 		Example: "  malachi segment list orders\n  malachi segment list --data malachi-data",
 		Args: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 && cmd.Flags().Changed("data") {
@@ -43,14 +45,14 @@ func newSegmentList(std terminal.Streams) *cobra.Command {
 			return flags.OneArg("topic")(cmd, args)
 		},
 	}
-	cmd.Flags().Var(flags.Path(&data, ""), "data", "look at the files in this data `FOLDER`, without a server")
+	cmd.Flags().Var(flags.Path(&data, ""), "data", "data directory `DIR` of a stopped broker")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		var all *v1.ListSegmentsResponse
 		var err error
 		if cmd.Flags().Changed("data") {
 			if cmd.Flags().Changed("server") {
-				return exit.Usage("--data and --server exclude each other")
+				return exit.Usage("--data and --server are mutually exclusive")
 			}
 			all, err = offline.ListDataDir(data, strings.Join(args, ""))
 		} else {
@@ -60,7 +62,7 @@ func newSegmentList(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		return terminal.Show(std.Out, out.Value, all, func(row func(...any)) {
-			row("SEGMENT", "STATE", "BASE", "END", "BYTES", "CREATED", "SEALED", "REASON", "COPIES", "INCOMING", "WANTED", "DIGEST", "LOST FROM")
+			row("SEGMENT", "STATE", "BASE", "END", "BYTES", "CREATED", "SEALED", "REASON", "REPLICAS", "INCOMING", "TARGET", "DIGEST", "LOST FROM")
 			for _, g := range all.GetSegments() {
 				row(g.GetId(), g.GetState(), g.GetBase(), g.End, g.Bytes, g.GetCreateTime(), g.GetSealTime(), g.GetSealReason(),
 					strings.Join(g.GetReplicas(), ","), strings.Join(g.GetIncoming(), ","), targetReplicasText(g), g.GetDigest(), g.LostFrom)
@@ -70,7 +72,7 @@ func newSegmentList(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-// targetReplicasText is empty where nobody says it: in a data folder.
+// targetReplicasText formats the target replica count, which is unknown in an offline listing.
 func targetReplicasText(g *v1.Segment) string {
 	if g.GetCopiesWanted() == 0 {
 		return ""
@@ -104,18 +106,23 @@ func newSegmentResolve(std terminal.Streams) *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "resolve TOPIC SEGMENT",
-		Short: "Give up what no copy of a segment holds any more",
-		Long: "Show what is left of a segment on every broker that should hold a copy; and, with --lost-from or --give-up, record as lost what nobody\n" +
-			"holds any more. Readers are told of the loss, once, and go on behind it. There is no way back.\n\n" +
-			"Of a sealed segment, exactly the batches are given up that are whole in no copy and not in the bucket; --lost-from names the first of\n" +
-			"their offsets, as shown without it. What lies behind them stays. Of an open segment that can't be closed for want of votes,\n" +
-			"--give-up closes it at what the other replicas hold. A broker that is only away stands against both: bring it back, or decommission it\n" +
-			"if its disk is gone for good.",
+		Short: "Declare the unrecoverable records of a segment lost",
+		Long: `Show the state of each replica of a segment. With --lost-from or --give-up,
+declare its unrecoverable records lost. Consumers get one LOST gap and continue
+after it. This cannot be undone.
+
+For a sealed segment, --lost-from discards only the batches that are intact in
+no replica and not in the bucket. Run the command without flags to get the
+offset. For an open segment with too few replicas to be sealed, --give-up seals
+it at the end of the remaining ones.
+
+Both flags are refused while a broker with a replica is offline. Restart that
+broker, or decommission it if its disk is permanently lost.`,
 		Example: "  malachi segment resolve orders 5f…/0000000000000000-0/3\n  malachi segment resolve orders 5f…/0000000000000000-0/3 --lost-from 1200",
 		Args:    cobra.ExactArgs(2),
 	}
-	cmd.Flags().Var(flags.Count(&lostFrom, 0), "lost-from", "first `OFFSET` that is lost, as shown without it")
-	cmd.Flags().BoolVar(&giveUp, "give-up", false, "close an open segment without the replicas whose brokers are decommissioned")
+	cmd.Flags().Var(flags.Count(&lostFrom, 0), "lost-from", "first lost `OFFSET` of a sealed segment")
+	cmd.Flags().BoolVar(&giveUp, "give-up", false, "seal an open segment without the replicas of decommissioned brokers")
 	cmd.MarkFlagsMutuallyExclusive("lost-from", "give-up")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -131,7 +138,7 @@ func newSegmentResolve(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
-			row("BROKER", "REACHED", "VERIFIED BELOW", "INTACT", "FAULT")
+			row("BROKER", "REACHED", "VERIFIED BELOW", "INTACT", "ERROR")
 			for _, c := range resp.GetCopies() {
 				row(c.GetBroker(), c.GetReached(), c.VerifiedEnd, c.GetIntact(), c.GetFault())
 			}

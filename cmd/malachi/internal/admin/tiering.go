@@ -22,12 +22,12 @@ import (
 )
 
 func newTiering(std terminal.Streams) *cobra.Command {
-	return flags.Group("tiering", "Show, flush, pause and resume what goes to buckets, and say where they are",
+	return flags.Group("tiering", "Manage tiered storage",
 		newTieringStatus(std), newTieringFlush(std), newTieringMove(std), newTieringReclaim(std), newTieringPause(std, true), newTieringPause(std, false))
 }
 
 func newTieringStatus(std terminal.Streams) *cobra.Command {
-	cmd := &cobra.Command{Use: "status", Short: "Show what is in buckets, and what should be and is not", Args: flags.NoArgs}
+	cmd := &cobra.Command{Use: "status", Short: "Show the upload backlog and bucket health", Args: flags.NoArgs}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		resp, err := session.Call(cmd, "tiering status", api.GetTieringStatus, &v1.GetTieringStatusRequest{})
@@ -38,7 +38,7 @@ func newTieringStatus(std terminal.Streams) *cobra.Command {
 			row("paused", resp.GetPaused())
 			row("stored", terminal.Count(resp.GetStoredSegments(), "segment")+", "+terminal.Count(resp.GetStoredBytes(), "byte"))
 			row("waiting", terminal.Count(resp.GetWaitingSegments(), "segment")+", "+terminal.Count(resp.GetWaitingBytes(), "byte"))
-			row("oldest not stored", resp.GetOldestWaiting().AsDuration().Round(time.Second))
+			row("upload lag", resp.GetOldestWaiting().AsDuration().Round(time.Second))
 			if resp.GetMissingObjects() > 0 {
 				row("missing objects", resp.GetMissingObjects())
 			}
@@ -48,13 +48,13 @@ func newTieringStatus(std terminal.Streams) *cobra.Command {
 			for _, b := range resp.GetBuckets() {
 				state := "works"
 				if b.GetFailing() != "" {
-					state = "fails: " + b.GetFailing()
+					state = "failing: " + b.GetFailing()
 				}
-				if b.GetFault() != "" { // it says why uploads fail, too, in words
-					state = "AT FAULT: " + b.GetFault() + "; more by malachi doctor bucket"
+				if b.GetFault() != "" { // this also explains failing uploads
+					state = "FAULT: " + b.GetFault() + "; run malachi doctor bucket for details"
 				}
 				if b.GetReadFault() != "" {
-					state += "; the last read failed: " + b.GetReadFault() + "; if the bucket lies elsewhere now: malachi tiering move"
+					state += "; the last read failed: " + b.GetReadFault() + "; if the bucket has moved, run malachi tiering move"
 				}
 				row("bucket "+b.GetUrl(), state)
 			}
@@ -66,13 +66,15 @@ func newTieringStatus(std terminal.Streams) *cobra.Command {
 func newTieringFlush(std terminal.Streams) *cobra.Command {
 	var most time.Duration
 	cmd := &cobra.Command{
-		Use: "flush [TOPIC]", Short: "Bring everything acknowledged into the bucket", ValidArgsFunction: session.CompleteTopic,
-		Long: "Close the open segments of a topic, or of all, and return once the bucket shows everything that was acknowledged: from then on it alone\n" +
-			"can bring it back. What it has lost goes there again, as long as a broker has a copy. It ends with exit code 6 once --timeout is over, or\n" +
-			"when nothing of a topic has got there for half an hour.",
+		Use: "flush [TOPIC]", Short: "Upload all acknowledged records now", ValidArgsFunction: session.CompleteTopic,
+		Long: `Seal the open segments of one or all topics, and wait until the bucket has every
+acknowledged record. Missing objects are uploaded again from local copies.
+
+Exit code 6 means that --timeout expired, or that a topic made no progress for
+30 minutes.`,
 		Args: cobra.MaximumNArgs(1),
 	}
-	cmd.Flags().Var(flags.Duration(&most, 0), "timeout", "give up after this `TIME` in all, such as 10m; 0: as long as something moves")
+	cmd.Flags().Var(flags.Duration(&most, 0), "timeout", "total `TIME` limit, such as 10m; 0 waits while there is progress")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		ctx := cmd.Context()
 		if most > 0 {
@@ -85,7 +87,7 @@ func newTieringFlush(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		defer s.Quit()
-		names, left := args, error(nil) // what cannot be brought there keeps no other topic from it
+		names, left := args, error(nil) // one failing topic does not stop the others
 		if len(args) == 0 {
 			if names, left, err = tieredTopics(ctx, s); err != nil {
 				return err
@@ -104,14 +106,14 @@ func newTieringFlush(std terminal.Streams) *cobra.Command {
 			}
 		}
 		if done > 0 || left == nil {
-			terminal.Say(std.Err, "in the bucket: %s", terminal.Count(done, "topic"))
+			terminal.Say(std.Err, "flushed %s", terminal.Count(done, "topic"))
 		}
 		return left
 	}
 	return cmd
 }
 
-// flushTopic repeats the call until the topic is in its bucket, or nothing has moved for too long: each returns after a while with what is left.
+// flushTopic repeats FlushTopic, which returns periodically with the remaining work, until it succeeds or stalls.
 func flushTopic(ctx context.Context, s *session.Session, std terminal.Streams, topic string) error {
 	req := &v1.FlushTopicRequest{Topic: topic}
 	for p := (progress{at: time.Now()}); ; {
@@ -120,7 +122,7 @@ func flushTopic(ctx context.Context, s *session.Session, std terminal.Streams, t
 			return err
 		}
 		if e, ok := errors.AsType[*client.Error](err); ok && e.Metadata["cursor"] != "" {
-			req.Cursor = e.Metadata["cursor"] // what is written meanwhile is not waited for
+			req.Cursor = e.Metadata["cursor"] // do not wait for newer records
 		}
 		if p.isStalled(exit.Message(err), time.Now()) {
 			return fmt.Errorf("%w: %w", errStalled, err)
@@ -132,18 +134,17 @@ func flushTopic(ctx context.Context, s *session.Session, std terminal.Streams, t
 	}
 }
 
-// errStalled: nothing has moved for stallTimeout.
-var errStalled = fmt.Errorf("nothing has moved for %v", stallTimeout)
+var errStalled = fmt.Errorf("no progress for %v", stallTimeout)
 
 const stallTimeout = 30 * time.Minute
 
-// progress is what was last left, and since when.
+// progress tracks the remaining work of a flush, and when it last changed.
 type progress struct {
 	left string
 	at   time.Time
 }
 
-// isStalled reports whether an answer has said the same for too long. What is left stands before the first semicolon; what follows says why, in words that change.
+// isStalled reports whether the remaining work has been unchanged for stallTimeout. It compares only the message before the first semicolon, because the cause after it varies.
 func (p *progress) isStalled(said string, now time.Time) bool {
 	if left, _, _ := strings.Cut(said, ";"); left != p.left {
 		p.left, p.at = left, now
@@ -151,7 +152,7 @@ func (p *progress) isStalled(said string, now time.Time) bool {
 	return now.Sub(p.at) >= stallTimeout
 }
 
-// listTopics are all topics.
+// listTopics returns the topics of all pages.
 func listTopics(ctx context.Context, s *session.Session) (all []*v1.Topic, err error) {
 	for page := (&v1.PageRequest{PageSize: listPage}); ; {
 		resp, err := session.Ask(ctx, s, "list topics", api.ListTopics, &v1.ListTopicsRequest{Page: page})
@@ -165,7 +166,7 @@ func listTopics(ctx context.Context, s *session.Session) (all []*v1.Topic, err e
 	}
 }
 
-// tieredTopics are the topics whose policy has tiering on. Those whose policy is not there are named by left.
+// tieredTopics returns the topics with tiering enabled. The error left names those whose policy is missing.
 func tieredTopics(ctx context.Context, s *session.Session) (names []string, left, err error) {
 	all, err := listTopics(ctx, s)
 	if err != nil {
@@ -185,7 +186,7 @@ func tieredTopics(ctx context.Context, s *session.Session) (names []string, left
 			names = append(names, t.GetName())
 		}
 		if missing[name] {
-			left = errors.Join(left, fmt.Errorf("%w: topic %s stays where it is: there is no policy %s", exit.ErrPartly, t.GetName(), name))
+			left = errors.Join(left, fmt.Errorf("%w: topic %s was not flushed: its policy %s does not exist", exit.ErrPartly, t.GetName(), name))
 		}
 	}
 	return names, left, nil
@@ -193,9 +194,12 @@ func tieredTopics(ctx context.Context, s *session.Session) (names []string, left
 
 func newTieringReclaim(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "reclaim [BUCKET-URL]", Short: "Take a bucket back from another copy of this cluster", Args: cobra.MaximumNArgs(1),
-		Long: "A cluster gives its bucket up when another copy of it, such as a backup that was tried out, has used it. If that copy is gone for good, this takes the\n" +
-			"bucket back. A copy that is still at work objects, and one that has written other records keeps the bucket: then this cluster needs another one.",
+		Use: "reclaim [BUCKET-URL]", Short: "Take a bucket back from a clone of this cluster", Args: cobra.MaximumNArgs(1),
+		Long: `Resume writing to a bucket that a clone of this cluster has claimed, for example
+during a test of disk snapshots.
+
+The command is refused if the clone is still running or has uploaded its own
+records. In the latter case, configure another bucket or prefix.`,
 	}
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		req := &v1.ReclaimBucketRequest{}
@@ -204,7 +208,7 @@ func newTieringReclaim(std terminal.Streams) *cobra.Command {
 		}
 		_, err := session.CallFor(cmd, session.LongCall, "reclaim bucket", api.ReclaimBucket, req)
 		if err == nil {
-			terminal.Say(std.Err, "the bucket is this cluster's again")
+			terminal.Say(std.Err, "reclaimed the bucket")
 		}
 		return err
 	}
@@ -214,14 +218,19 @@ func newTieringReclaim(std terminal.Streams) *cobra.Command {
 func newTieringMove(std terminal.Streams) *cobra.Command {
 	req := &v1.MoveBucketRequest{}
 	cmd := &cobra.Command{
-		Use: "move FROM-URL TO-URL", Short: "Say that a bucket lies elsewhere now", Args: cobra.ExactArgs(2),
-		Long: "Record that what is in one bucket lies in another place now: its folder, host, port or provider has changed. First every object on record there is\n" +
-			"looked for in the new place; if one is missing, nothing changes. From then on the old URL means the new place, also in policies and configurations.\n" +
-			"This copies nothing. Pause tiering, copy the whole bucket, move, resume. The way back is the same command with the URLs exchanged.",
-		Example: "  malachi tiering pause\n  malachi tiering move dir:/old/bucket 's3://my-logs/malachi?region=eu-central-1'\n  malachi tiering resume",
+		Use: "move FROM-URL TO-URL", Short: "Record a bucket's new URL", Args: cobra.ExactArgs(2),
+		Long: `Record that a bucket has a new path, endpoint or provider. This copies nothing:
+pause tiering, copy the whole bucket, run this command, then resume.
+
+If an object is missing at the new URL, nothing changes. Otherwise the old URL
+becomes an alias of the new one, in policies and configuration files too. To
+undo the move, swap the URLs.`,
+		Example: `  malachi tiering pause
+  malachi tiering move dir:/old/bucket 's3://my-logs?region=eu-central-1'
+  malachi tiering resume`,
 	}
-	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "only look what is in the new place")
-	cmd.Flags().BoolVar(&req.WithoutMissing, "without-missing", false, "give up what is missing there and on all brokers; what they have is uploaded again")
+	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "check the objects without recording the move")
+	cmd.Flags().BoolVar(&req.WithoutMissing, "without-missing", false, "accept missing objects; those without a local copy become unreadable")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		req.From, req.To = args[0], bucketurl.Absolute(args[1])
@@ -232,7 +241,7 @@ func newTieringMove(std terminal.Streams) *cobra.Command {
 		missing := resp.GetMissing()
 		if err := terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
 			row("WHAT", "OBJECTS", "BYTES", "NAME", "WHY")
-			row("on record", resp.GetSegments(), resp.GetBytes(), "", "")
+			row("expected", resp.GetSegments(), resp.GetBytes(), "", "")
 			row("missing", missing.GetCount(), missing.GetBytes(), "", "")
 			for _, o := range missing.GetObjects() {
 				row("", "", o.GetBytes(), o.GetKey(), o.GetWhy())
@@ -242,9 +251,9 @@ func newTieringMove(std terminal.Streams) *cobra.Command {
 		}
 		switch {
 		case resp.GetMoved():
-			terminal.Say(std.Err, "%s means %s from now on; go on with malachi tiering resume", req.GetFrom(), req.GetTo())
+			terminal.Say(std.Err, "%s now refers to %s; run malachi tiering resume", req.GetFrom(), req.GetTo())
 		case missing.GetCount() > 0:
-			return fmt.Errorf("%w: %s missing in %s: copy what is listed, or see --without-missing", exit.ErrPartly, terminal.Count(missing.GetCount(), "object"), req.GetTo())
+			return fmt.Errorf("%w: %s missing in %s: copy the listed objects, or see --without-missing", exit.ErrPartly, terminal.Count(missing.GetCount(), "object"), req.GetTo())
 		}
 		return nil
 	}
@@ -254,16 +263,16 @@ func newTieringMove(std terminal.Streams) *cobra.Command {
 func newTieringPause(std terminal.Streams, pause bool) *cobra.Command {
 	cmd := &cobra.Command{Use: "resume", Short: "Resume uploads, evictions and retention", Args: flags.NoArgs}
 	if pause {
-		cmd.Use, cmd.Short = "pause", "Stop uploads, evictions and retention of the whole cluster; reads go on"
+		cmd.Use, cmd.Short = "pause", "Pause uploads, evictions and retention in the whole cluster"
 	}
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		_, err := session.Call(cmd, cmd.Use+" tiering", api.SetTieringPaused, &v1.SetTieringPausedRequest{Paused: pause})
 		switch {
 		case err != nil:
 		case pause:
-			terminal.Say(std.Err, "uploads, evictions and retention are paused, until malachi tiering resume")
+			terminal.Say(std.Err, "uploads, evictions and retention are paused until malachi tiering resume")
 		default:
-			terminal.Say(std.Err, "uploads, evictions and retention go on")
+			terminal.Say(std.Err, "uploads, evictions and retention have resumed")
 		}
 		return err
 	}
@@ -272,7 +281,7 @@ func newTieringPause(std terminal.Streams, pause bool) *cobra.Command {
 
 func newTopicStorage(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "storage TOPIC", Short: "Show where each segment of a topic is, and why", Args: flags.OneArg("topic"), ValidArgsFunction: session.CompleteTopic,
+		Use: "storage TOPIC", Short: "Show the replicas and upload state of a topic's segments", Args: flags.OneArg("topic"), ValidArgsFunction: session.CompleteTopic,
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -281,7 +290,7 @@ func newTopicStorage(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		return terminal.Show(std.Out, out.Value, all, func(row func(...any)) {
-			row("SEGMENT", "STATE", "BYTES", "COPIES", "OBJECT", "SEALED", "DIGEST", "WAITS FOR")
+			row("SEGMENT", "STATE", "BYTES", "REPLICAS", "OBJECT", "SEALED", "DIGEST", "WAITS FOR")
 			for _, g := range all.GetSegments() {
 				object := g.GetObject().GetKey()
 				if g.GetObject().GetForeign() {
@@ -297,11 +306,12 @@ func newTopicStorage(std terminal.Streams) *cobra.Command {
 func newSweep(std terminal.Streams) *cobra.Command {
 	var dry bool
 	cmd := &cobra.Command{
-		Use: "sweep", Short: "Delete from the buckets what recorded facts condemn", Args: flags.NoArgs,
-		Long: "Look through the cluster's buckets and delete what is left of uploads that were given up, of deleted segments and of deleted topics, once\n" +
-			"its grace is over. The cluster does so by itself every hour. What no record speaks of is listed and stays.",
+		Use: "sweep", Short: "Garbage-collect obsolete objects in the buckets", Args: flags.NoArgs,
+		Long: `Delete the objects of superseded uploads, expired segments and deleted topics
+whose grace period has ended. The cluster does this automatically every hour.
+Objects that the metadata does not mention are listed but never deleted.`,
 	}
-	cmd.Flags().BoolVar(&dry, "dry-run", false, "delete nothing, only tell")
+	cmd.Flags().BoolVar(&dry, "dry-run", false, "list objects without deleting them")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		resp, err := session.CallFor(cmd, session.LongCall, "sweep", api.SweepBuckets, &v1.SweepBucketsRequest{DryRun: dry})
@@ -318,7 +328,7 @@ func newSweep(std terminal.Streams) *cobra.Command {
 				for _, s := range []struct {
 					what string
 					sum  *v1.ObjectSum
-				}{{"live", b.GetLive()}, {removed, b.GetRemoved()}, {"within the grace", b.GetWaiting()}, {"unknown", b.GetUnknown()}, {"strange", b.GetStrange()}, {"failed", b.GetFailed()}} {
+				}{{"live", b.GetLive()}, {removed, b.GetRemoved()}, {"in grace period", b.GetWaiting()}, {"unknown", b.GetUnknown()}, {"unrecognized key", b.GetStrange()}, {"failed", b.GetFailed()}} {
 					row(b.GetBucket(), s.what, s.sum.GetCount(), s.sum.GetBytes(), "", "")
 					for _, o := range s.sum.GetObjects() {
 						row("", "", "", o.GetBytes(), o.GetKey(), o.GetWhy())
@@ -346,19 +356,23 @@ type restoreFlags struct {
 func newRestore(std terminal.Streams) *cobra.Command {
 	var f restoreFlags
 	cmd := &cobra.Command{
-		Use: "restore --from URL", Short: "Bring topics back from a bucket", Args: flags.Subcommand,
-		Long: "Bring back what another cluster has uploaded: policies, topics, and all records that are in the bucket. The bucket is only read. First the\n" +
-			"plan is shown, with what cannot come back. Restored topics read from that bucket until `restore adopt` has copied them.",
-		Example: "  malachi restore --from s3://my-logs/malachi?region=eu-central-1\n  malachi restore --from dir:/backup --topic orders --as orders-old",
+		Use: "restore --from URL", Short: "Restore topics from a bucket", Args: flags.Subcommand,
+		Long: `Restore policies, topics and consumer groups from another cluster's bucket,
+which is only read. The command shows a plan and asks for confirmation.
+
+Restored topics read from the source bucket until "malachi restore adopt" has
+copied them.`,
+		Example: `  malachi restore --from 's3://my-logs/malachi?region=eu-central-1'
+  malachi restore --from dir:/backup --topic orders --as orders-old`,
 	}
 	fl := cmd.Flags()
-	fl.StringVar(&f.from, "from", "", "`URL` of the bucket")
-	fl.StringVar(&f.cluster, "cluster", "", "`ID` of the cluster, if the bucket has several")
-	fl.StringVar(&f.topic, "topic", "", "only the `TOPIC` of this name")
-	fl.StringVar(&f.as, "as", "", "give that topic another `NAME`; it is copied at once")
+	fl.StringVar(&f.from, "from", "", "`URL` of the source bucket")
+	fl.StringVar(&f.cluster, "cluster", "", "`ID` of the source cluster, if the bucket holds several")
+	fl.StringVar(&f.topic, "topic", "", "restore only this `TOPIC`")
+	fl.StringVar(&f.as, "as", "", "restore --topic under this `NAME`, copying its objects immediately")
 	fl.BoolVar(&f.plan, "plan", false, "show the plan and stop")
-	fl.BoolVar(&f.withoutUnreachable, "without-unreachable", false, "bring topics back without what lies in other buckets that do not answer")
-	fl.BoolVarP(&f.yes, "yes", "y", false, "do not ask")
+	fl.BoolVar(&f.withoutUnreachable, "without-unreachable", false, "permanently omit segments that are in other, unreachable buckets")
+	fl.BoolVarP(&f.yes, "yes", "y", false, "skip the confirmation")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if len(args) > 0 {
@@ -387,7 +401,7 @@ func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.
 	case f.topic != "" && len(plan.GetTopics()) == 0:
 		return fmt.Errorf("topic %s is not in the bucket: %w", f.topic, storage.ErrTopicNotFound)
 	case len(plan.GetTopics())+len(plan.GetPolicies()) == 0:
-		return fmt.Errorf("nothing of cluster %s is in the bucket but perhaps records without a manifest: %w", plan.GetCluster(), storage.ErrTopicNotFound)
+		return fmt.Errorf("the bucket has no manifests of cluster %s: %w", plan.GetCluster(), storage.ErrTopicNotFound)
 	}
 	if err := terminal.Show(std.Out, format, plan, func(row func(...any)) { restoreTable(plan, row) }); err != nil || f.plan {
 		return err
@@ -402,17 +416,17 @@ func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.
 			return err
 		}
 		if len(resp.GetKept()) > 0 {
-			terminal.Say(std.Err, "policies that are here already stay as they are: %s", strings.Join(resp.GetKept(), ", "))
+			terminal.Say(std.Err, "existing policies were not changed: %s", strings.Join(resp.GetKept(), ", "))
 		}
 		for _, p := range resp.GetFailed() {
-			faults = append(faults, fmt.Errorf("policy %s is not here: %s", p.GetName(), p.GetWhy()))
+			faults = append(faults, fmt.Errorf("policy %s was not restored: %s", p.GetName(), p.GetWhy()))
 		}
 	}
 	if faults = append(faults, restoreTopics(cmd, f, plan, std)...); len(faults) > 0 {
 		for _, f := range faults {
 			terminal.Say(std.Err, "%s", exit.Message(f))
 		}
-		return fmt.Errorf("%w: %s above", exit.ErrPartly, terminal.Count(len(faults), "fault"))
+		return fmt.Errorf("%w: %s above", exit.ErrPartly, terminal.Count(len(faults), "problem"))
 	}
 	return nil
 }
@@ -430,13 +444,13 @@ func restoreTable(plan *v1.PlanRestoreResponse, row func(...any)) {
 	}
 }
 
-// restoreTopics brings back one after the other, and returns what did not come, or not whole.
+// restoreTopics restores the topics of the plan in turn. It returns an error for each that is missing or incomplete.
 func restoreTopics(cmd *cobra.Command, f restoreFlags, plan *v1.PlanRestoreResponse, std terminal.Streams) (faults []error) {
 	done := 0
 	for _, t := range plan.GetTopics() {
 		if t.GetNotRestorable() != "" {
 			if !t.GetDeleted() {
-				faults = append(faults, fmt.Errorf("topic %s does not come back: %s", cmp.Or(t.GetName(), t.GetUid()), t.GetNotRestorable()))
+				faults = append(faults, fmt.Errorf("topic %s cannot be restored: %s", cmp.Or(t.GetName(), t.GetUid()), t.GetNotRestorable()))
 			}
 			continue
 		}
@@ -444,7 +458,7 @@ func restoreTopics(cmd *cobra.Command, f restoreFlags, plan *v1.PlanRestoreRespo
 			From: f.from, Cluster: plan.GetCluster(), Uid: t.GetUid(), As: f.as, WithoutUnreachable: f.withoutUnreachable,
 		})
 		if err != nil {
-			faults = append(faults, fmt.Errorf("topic %s is not restored: %s", t.GetName(), explainRestoreError(err, f.as)))
+			faults = append(faults, fmt.Errorf("topic %s was not restored: %s", t.GetName(), explainRestoreError(err, f.as)))
 			continue
 		}
 		done++
@@ -462,7 +476,7 @@ func restoreTopics(cmd *cobra.Command, f restoreFlags, plan *v1.PlanRestoreRespo
 		terminal.Say(std.Err, "restored %s: up to %s, %s, %skept %s", t.GetName(), terminal.Count(came.GetRecords(), "record"), terminal.Count(came.GetBytes(), "byte"), groups, came.GetKept())
 	}
 	if f.topic != "" && done == 0 && len(faults) == 0 {
-		faults = append(faults, fmt.Errorf("topic %s does not come back: the bucket knows that it was deleted; a copy of the bucket from before may bring it back", f.topic))
+		faults = append(faults, fmt.Errorf("topic %s cannot be restored because it was deleted; use an older copy of the bucket", f.topic))
 	}
 	terminal.Say(std.Err, "%s restored", terminal.Count(done, "topic"))
 	if done > 0 && f.as == "" {
@@ -471,13 +485,13 @@ func restoreTopics(cmd *cobra.Command, f restoreFlags, plan *v1.PlanRestoreRespo
 	return faults
 }
 
-// explainRestoreError is the reason why one topic did not come back, under another name if as is not empty.
+// explainRestoreError describes why a topic was not restored. The argument as is the value of --as.
 func explainRestoreError(err error, as string) string {
 	if e, ok := errors.AsType[*client.Error](err); ok && e.Reason == v1.Reason_TOPIC_EXISTS {
 		if as != "" {
-			return "there is a topic " + as + " already; choose another name with --as"
+			return "topic " + as + " already exists; choose another name with --as"
 		}
-		return "it is here already; bring it back beside that with --topic and --as"
+		return "it already exists; restore it under another name with --topic and --as"
 	}
 	return exit.Message(err)
 }
@@ -492,7 +506,7 @@ func newRestoreAdopt(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		defer s.Quit()
-		if len(args) == 0 { // whatever their policies say, and whether they are there
+		if len(args) == 0 { // all topics, regardless of their policies
 			all, err := listTopics(cmd.Context(), s)
 			if err != nil {
 				return err
@@ -513,7 +527,7 @@ func newRestoreAdopt(std terminal.Streams) *cobra.Command {
 		}
 		err = errors.Join(faults...)
 		if err == nil && copied == 0 {
-			terminal.Say(std.Err, "nothing to copy: no segment lies in another cluster's bucket")
+			terminal.Say(std.Err, "nothing to copy: no segment is in another cluster's bucket")
 		}
 		return err
 	}

@@ -1,5 +1,4 @@
-// Package admin has the operator's commands: topics, policies, segments, brokers and the object tier. Each is a call of AdminService, or a few, and shows the
-// answer. Nothing here has a goroutine or state of its own.
+// Package admin implements the commands that manage topics, policies, segments, brokers and tiered storage. Each calls AdminService and prints the response. The package has no goroutines or state.
 package admin
 
 import (
@@ -25,10 +24,10 @@ import (
 // api has the methods of AdminService, for session.Call.
 type api = malachiv1connect.AdminServiceClient
 
-// listPage is how many entries one call of a list asks for.
+// listPage is the page size of list calls.
 const listPage = 1000
 
-// Commands are those of the operator.
+// Commands returns the administrative commands.
 func Commands(std terminal.Streams) []*cobra.Command {
 	return []*cobra.Command{newTopic(std), newSegment(std), newPolicy(std), newTiering(std), newSweep(std), newRestore(std), newCluster(std), newBroker(std), newRange(std)}
 }
@@ -66,17 +65,17 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 		Example: "  malachi topic create orders --ranges 4 --label team=shop",
 		Args:    flags.OneArg("topic"),
 	}
-	cmd.Flags().Var(flags.Count(&ranges, 1), "ranges", "how many ranges it begins with: a power of two, 1 to 256")
+	cmd.Flags().Var(flags.Count(&ranges, 1), "ranges", "initial number of ranges: a power of two, 1 to 256")
 	cmd.Flags().StringArrayVar(&labels, "label", nil, "a label, `key=value`; may be repeated")
-	cmd.Flags().BoolVar(&protect, "deletion-protection", false, "refuse to delete the topic until this is taken off")
-	cmd.Flags().StringVar(&policy, "policy", "default", "the policy that says how it is kept")
+	cmd.Flags().BoolVar(&protect, "deletion-protection", false, "protect the topic from deletion")
+	cmd.Flags().StringVar(&policy, "policy", "default", "policy for replication, retention and tiering")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		l, err := parseLabels(labels)
 		if err != nil {
 			return err
 		}
-		if ranges == 0 { // the API's "not set", which nobody types on purpose
+		if ranges == 0 { // the API would treat 0 as unset
 			return exit.Usage("--ranges 0: want a power of two, 1 to 256")
 		}
 		req := &v1.CreateTopicRequest{Name: args[0], InitialRanges: ranges, Labels: l, DeletionProtection: protect, Policy: policy, Nonce: rand.Text()}
@@ -89,7 +88,7 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-// topicTable shows topics, one a row.
+// topicTable renders one row per topic.
 func topicTable(topics ...*v1.Topic) func(row func(...any)) {
 	return func(row func(...any)) {
 		row("NAME", "RANGES", "CREATED", "PROTECTED", "POLICY", "VERSION", "LABELS", "UID")
@@ -102,7 +101,7 @@ func topicTable(topics ...*v1.Topic) func(row func(...any)) {
 func newTopicList(std terminal.Streams) *cobra.Command {
 	var prefix string
 	cmd := &cobra.Command{Use: "list", Aliases: []string{"ls"}, SuggestFor: []string{"list", "ls", "topics"}, Short: "List topics by name", Args: flags.NoArgs}
-	cmd.Flags().StringVar(&prefix, "prefix", "", "only topics whose names begin so")
+	cmd.Flags().StringVar(&prefix, "prefix", "", "list only topics with this name prefix")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		s, err := session.Open(cmd, client.Config{})
@@ -125,7 +124,6 @@ func newTopicList(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-// describeTopic gets a topic.
 func describeTopic(ctx context.Context, s *session.Session, name string) (*v1.DescribeTopicResponse, error) {
 	return session.Ask(ctx, s, "describe topic", api.DescribeTopic, &v1.DescribeTopicRequest{Name: name})
 }
@@ -163,18 +161,22 @@ func newTopicUpdate(std terminal.Streams) *cobra.Command {
 		Use:               "update TOPIC",
 		ValidArgsFunction: session.CompleteTopic,
 		Short:             "Change a topic's ranges, labels or deletion protection",
-		Long: "Change a topic's ranges, labels or deletion protection.\n\n" +
-			"--ranges splits or merges ranges until there are so many, all equally wide. Writing and reading go on, and the records of each key keep their order. If the command is " +
-			"interrupted, the same again goes on.",
-		Example: "  malachi topic update orders --ranges 8\n  malachi topic update orders --label team=shop --unset-label owner --deletion-protection=true",
-		Args:    flags.OneArg("topic"),
+		Long: `Change a topic's ranges, labels or deletion protection.
+
+--ranges splits and merges the topic into equal ranges. Producers and consumers
+keep running, and per-key order is preserved. Repeat an interrupted command to
+resume it.`,
+		Example: `  malachi topic update orders --ranges 8
+  malachi topic update orders --label team=shop --unset-label owner
+  malachi topic update orders --deletion-protection=false`,
+		Args: flags.OneArg("topic"),
 	}
 	fl := cmd.Flags()
-	fl.Var(flags.Count(&ranges, 0), "ranges", "split or merge until there are so many ranges: a power of two, 1 to 2048")
+	fl.Var(flags.Count(&ranges, 0), "ranges", "new number of ranges: a power of two, 1 to 2048")
 	fl.StringArrayVar(&labels, "label", nil, "set a label, `key=value`; other labels stay; may be repeated")
 	fl.StringArrayVar(&unset, "unset-label", nil, "remove the label with this `key`; may be repeated")
-	fl.BoolVar(&protect, "deletion-protection", false, "true refuses to delete the topic, false allows it")
-	fl.Var(flags.Count(&expect, 0), "expect-version", "change only if the topic's version is this; 0 for any")
+	fl.BoolVar(&protect, "deletion-protection", false, "protect the topic from deletion; =false removes the protection")
+	fl.Var(flags.Count(&expect, 0), "expect-version", "fail unless the topic has this version; 0 for any")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		set, err := parseLabels(labels)
@@ -189,7 +191,7 @@ func newTopicUpdate(std terminal.Streams) *cobra.Command {
 			req.Ranges = &ranges
 		}
 		if req.Ranges == nil && req.DeletionProtection == nil && len(set) == 0 && len(unset) == 0 {
-			return exit.Usage("say what to change: --ranges, --label, --unset-label or --deletion-protection")
+			return exit.Usage("nothing to change: pass --ranges, --label, --unset-label or --deletion-protection")
 		}
 		s, err := session.Open(cmd, client.Config{})
 		if err != nil {
@@ -217,7 +219,7 @@ func newTopicUpdate(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-// describeResize says what was done to the ranges of a topic.
+// describeResize summarizes the splits and merges of an update.
 func describeResize(r *v1.UpdateTopicResponse) string {
 	times := func(n int32) string {
 		if n == 1 {
@@ -244,9 +246,11 @@ func describeResize(r *v1.UpdateTopicResponse) string {
 
 func newTopicBind(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "bind TOPIC POLICY", Short: "Keep a topic by another policy, from now on, its old segments too",
-		Long: "Keep a topic by another policy, from now on, its old segments too. malachi policy preview POLICY --topic TOPIC shows what that deletes.\n\n" +
-			"It asks before a policy whose retention is 0 deletes all records; --yes skips the question, and is needed without a terminal.",
+		Use: "bind TOPIC POLICY", Short: "Bind a topic to another policy",
+		Long: `Bind a topic, including its existing segments, to another policy. To see what
+that would delete, run "malachi policy preview POLICY --topic TOPIC".
+
+A policy with a retention of 0 needs confirmation or --yes.`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) != 2 {
 				return exit.Usage("want a topic and a policy")
@@ -261,7 +265,7 @@ func newTopicBind(std terminal.Streams) *cobra.Command {
 		},
 	}
 	var yes bool
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask")
+	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		policy, err := describePolicy(cmd, args[1])
@@ -280,8 +284,7 @@ func newTopicBind(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-// mergeLabels makes the whole set that the API takes of the topic's labels and the changes, on condition that the topic does not change
-// in between.
+// mergeLabels applies the changes to the topic's current labels, because the API replaces the whole set. It makes req conditional on the version that it read.
 func mergeLabels(ctx context.Context, s *session.Session, req *v1.UpdateTopicRequest, set map[string]string, unset []string) error {
 	cur, err := describeTopic(ctx, s, req.GetName())
 	if err != nil {
@@ -312,12 +315,13 @@ func newTopicDelete(std terminal.Streams) *cobra.Command {
 		Use: "delete TOPIC", SuggestFor: []string{"delete", "rm", "remove", "drop"},
 		ValidArgsFunction: session.CompleteTopic,
 		Short:             "Delete a topic and all its records",
-		Long:              "Delete a topic and all its records. There is no way back. It asks first; --yes skips the question, and is needed without a terminal.",
-		Args:              flags.OneArg("topic"),
+		Long: `Delete a topic and all its records. This cannot be undone, and needs
+confirmation or --yes.`,
+		Args: flags.OneArg("topic"),
 	}
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask")
-	cmd.Flags().Var(flags.Count(&expect, 0), "expect-version", "delete only if the topic's version is this; 0 for any")
-	out := flags.Output(cmd, "what to write to stdout: nothing, or the API's response message", "none", "json", "yaml")
+	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation")
+	cmd.Flags().Var(flags.Count(&expect, 0), "expect-version", "fail unless the topic has this version; 0 for any")
+	out := flags.Output(cmd, "output format", "none", "json", "yaml")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := flags.MustConfirm(std, yes); err != nil {
 			return err
@@ -335,10 +339,10 @@ func newTopicDelete(std terminal.Streams) *cobra.Command {
 		if found.GetTopic().GetDeletionProtection() {
 			return fmt.Errorf("topic %s is protected: to delete it, run malachi topic update %s --deletion-protection=false first: %w", name, name, storage.ErrConflict)
 		}
-		if err := flags.Confirm(cmd.Context(), std, yes, "Delete topic "+name+" and all its records? There is no way back."); err != nil {
+		if err := flags.Confirm(cmd.Context(), std, yes, "Delete topic "+name+" and all its records? This cannot be undone."); err != nil {
 			return err
 		}
-		// The uid: what is deleted is what was asked about, not a topic made under the name since.
+		// The UID protects a topic that was created with this name after the confirmation prompt.
 		req := &v1.DeleteTopicRequest{Name: name, ExpectMetaVersion: expect, Uid: found.GetTopic().GetUid()}
 		resp, err := session.Ask(cmd.Context(), s, "delete topic", api.DeleteTopic, req)
 		if err != nil {

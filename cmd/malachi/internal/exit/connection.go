@@ -32,9 +32,9 @@ func describeConnectFailure(server string, err *client.Error) string {
 	case !errors.Is(op, syscall.ECONNREFUSED):
 		format = "cannot reach %s: check the address, the route and any firewall (%v)"
 	case address != nil && !address.IP.IsLoopback():
-		format = "no broker answers at %s: check that it runs, and that its api setting names this address and port (%v)"
+		format = "no broker responds at %s: check that it is running, and that its api setting has this address (%v)"
 	default:
-		format = "no broker answers at %s: start one with malachi dev, or name another with --server (%v)"
+		format = "no broker responds at %s: start one with malachi dev, or name another with --server (%v)"
 	}
 	return fmt.Sprintf(format, server, op.Err)
 }

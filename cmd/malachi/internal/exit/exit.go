@@ -1,4 +1,4 @@
-// Package exit says how a command has ended: by a code for scripts, and in words for people. Commands return errors; main turns them into both.
+// Package exit maps the errors of commands to exit codes and user-facing messages.
 package exit
 
 import (
@@ -19,7 +19,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Exit codes, frozen.
+// Exit codes are a stable interface.
 const (
 	OK          = 0
 	Other       = 1
@@ -33,44 +33,44 @@ const (
 	Folder      = 78
 )
 
-// Meaning is what a code tells people and scripts.
+// Meaning describes an exit code.
 type Meaning struct {
 	Code int
 	Text string
 }
 
-// Meanings are those of all codes.
+// Meanings lists all exit codes.
 var Meanings = []Meaning{
 	{OK, "ok"}, {Other, "other"}, {WrongUsage, "usage"}, {NotFound, "not found"}, {Denied, "denied"}, {Conflict, "conflict"},
-	{Unavailable, "unavailable"}, {Partly, "partly done"}, {Check, "check failed"}, {Folder, "data folder refused"},
+	{Unavailable, "unavailable"}, {Partly, "partly done"}, {Check, "check failed"}, {Folder, "data directory refused"},
 }
 
-// UsageError is a fault of the command line or of a configuration.
+// UsageError is an invalid command line or configuration.
 type UsageError struct{ error }
 
-// Unwrap gives the cause.
+// Unwrap returns the cause.
 func (e UsageError) Unwrap() error { return e.error }
 
-// Usage is a fault of the command line or of a configuration, in words.
+// Usage returns a formatted UsageError.
 func Usage(format string, args ...any) error { return UsageError{fmt.Errorf(format, args...)} }
 
-// AsUsage marks an error as a fault of the command line.
+// AsUsage wraps err in a UsageError.
 func AsUsage(err error) error { return UsageError{err} }
 
-// Outcomes that only the command line knows.
+// Errors that originate in the CLI.
 var (
 	ErrPartly      = errors.New("partly done")
 	ErrCheck       = errors.New("check failed")
 	ErrInterrupted = errors.New("interrupted")
-	ErrNothingHere = errors.New("nothing here")
+	ErrNothingHere = errors.New("not found")
 )
 
-// Code is the frozen meaning of an error.
+// Code returns the exit code for err.
 func Code(err error) int {
 	if err == nil {
 		return OK
 	}
-	// What a command has found out about its own work comes first: it wraps the cause.
+	// These take precedence over the causes that they wrap.
 	for _, known := range []struct {
 		err  error
 		code int
@@ -89,7 +89,7 @@ func Code(err error) int {
 	if _, ok := errors.AsType[UsageError](err); ok {
 		return WrongUsage
 	}
-	if _, ok := errors.AsType[*transport.FileError](err); ok { // a fault of the configuration that names it, also where the file is not there
+	if _, ok := errors.AsType[*transport.FileError](err); ok { // even a missing TLS file is a configuration error
 		return WrongUsage
 	}
 	if e, ok := errors.AsType[*client.Error](err); ok {
@@ -112,10 +112,10 @@ func Code(err error) int {
 	return Other
 }
 
-// callCode is the meaning of what a broker answered, or of its silence.
+// callCode returns the exit code for a failed API call.
 func callCode(e *client.Error) int {
 	if e.Reason == v1.Reason_LIMIT_EXCEEDED {
-		return WrongUsage // Connect has one code for "too much asked" and "too busy"
+		return WrongUsage // Connect uses one code for exceeded limits and for overload
 	}
 	switch e.Code {
 	case connect.CodeInvalidArgument, connect.CodeOutOfRange:
@@ -134,26 +134,26 @@ func callCode(e *client.Error) int {
 	return Other
 }
 
-// callError is a failed call with what a person can do about it.
+// callError is a failed API call, with advice for the user.
 type callError struct {
 	server string
 	err    *client.Error
-	advice string // instead of the one for its reason
+	advice string // overrides the hint for the reason
 }
 
-// advisedError is an error of a call of which the command knows better than its reason what helps.
+// advisedError carries command-specific advice.
 type advisedError struct {
 	error
 	advice string
 }
 
-// Unwrap gives the cause.
+// Unwrap returns the cause.
 func (e *advisedError) Unwrap() error { return e.error }
 
-// Advise has Failed say what helps against err.
+// Advise attaches advice to err, which Failed uses instead of the default hint.
 func Advise(err error, advice string) error { return &advisedError{err, advice} }
 
-// Explain has the error of a call say what a person can do about it. Other errors stay as they are.
+// Explain adds advice to a failed API call. It returns other errors unchanged.
 func Explain(server string, err error) error {
 	if e, ok := errors.AsType[*client.Error](err); ok {
 		return &callError{server: server, err: e}
@@ -161,22 +161,22 @@ func Explain(server string, err error) error {
 	return err
 }
 
-// Unwrap gives the *client.Error.
+// Unwrap returns the *client.Error.
 func (e *callError) Unwrap() error { return e.err }
 
-// hints says what to do about a reason.
+// hints holds the default advice for error reasons.
 var hints = map[v1.Reason]string{
 	v1.Reason_TOPIC_NOT_FOUND:   "see malachi topic list, or create it with malachi topic create",
 	v1.Reason_GROUP_NOT_FOUND:   "see malachi group list TOPIC",
 	v1.Reason_POLICY_NOT_FOUND:  "see malachi policy list, or create it with malachi policy create",
 	v1.Reason_POLICY_UNRESOLVED: "bind the topic to a policy that exists with malachi topic bind",
-	v1.Reason_INVALID_CURSOR:    "begin with --from earliest, latest or a time, or with a cursor of this topic",
-	v1.Reason_BEYOND_END:        "the cursor is not of this topic's data: begin with --from earliest, latest or a time",
-	v1.Reason_DISK_FULL:         "free or add disk space on the broker; reads go on",
-	v1.Reason_STORAGE_FAILED:    "the broker's disk has failed: see its log, then restart it",
+	v1.Reason_INVALID_CURSOR:    "use --from with earliest, latest, a time, or a cursor of this topic",
+	v1.Reason_BEYOND_END:        "use --from with earliest, latest or a time",
+	v1.Reason_DISK_FULL:         "free or add disk space on the broker",
+	v1.Reason_STORAGE_FAILED:    "see the broker's log, repair its disk, then restart it",
 }
 
-// Error is one line that says what happened and what to do.
+// Error returns one line with the cause and the remedy.
 func (e *callError) Error() string {
 	if text := describeConnectFailure(e.server, e.err); text != "" {
 		return text
@@ -185,8 +185,8 @@ func (e *callError) Error() string {
 		err  error
 		text string
 	}{
-		{client.ErrWantsTLS, "the broker at %s speaks TLS: name it with https://, and its authorities with --tls-ca if this machine does not know them"},
-		{client.ErrSpeaksNoTLS, "the broker at %s does not speak TLS: name it with http:// (--server), without --tls-ca"},
+		{client.ErrWantsTLS, "the broker at %s requires TLS: use https://, and --tls-ca for a private CA"},
+		{client.ErrSpeaksNoTLS, "the broker at %s does not use TLS: use http:// in --server, without --tls-ca"},
 	} {
 		if errors.Is(e.err, security.err) {
 			return fmt.Sprintf(security.text, e.server)
@@ -194,11 +194,11 @@ func (e *callError) Error() string {
 	}
 	if errors.Is(e.err, client.ErrOtherName) {
 		why := strings.TrimPrefix(e.err.Message, client.ErrOtherName.Error()+": ")
-		return fmt.Sprintf("the certificate of the broker at %s is not for that name: call the broker by one that it is for, with --server (%s)", e.server, why)
+		return fmt.Sprintf("the certificate of the broker at %s is not valid for that name: use one of its names in --server (%s)", e.server, why)
 	}
 	if errors.Is(e.err, client.ErrUntrusted) {
 		why := strings.TrimPrefix(e.err.Message, client.ErrUntrusted.Error()+": ")
-		return fmt.Sprintf("the certificate of the broker at %s is not trusted: name its authorities with --tls-ca (%s)", e.server, why)
+		return fmt.Sprintf("the certificate of the broker at %s is not trusted: pass its CA with --tls-ca (%s)", e.server, why)
 	}
 	s := e.err.Message
 	if s == "" {
@@ -208,7 +208,7 @@ func (e *callError) Error() string {
 	case reason != v1.Reason_REASON_UNSPECIFIED:
 		s += " (" + reason.String() + ")"
 	case e.err.Code == connect.CodeDeadlineExceeded:
-		s = fmt.Sprintf("the broker at %s did not answer in time: %s", e.server, s)
+		s = fmt.Sprintf("the broker at %s did not respond in time: %s", e.server, s)
 	case e.err.Code == connect.CodeUnimplemented:
 		s = fmt.Sprintf("%s: is %s the API port (default 4040) of a Malachi broker that has this call?", s, e.server)
 	case e.err.Unwrap() == nil, e.err.Code == connect.CodePermissionDenied: // not about the connection
@@ -219,12 +219,12 @@ func (e *callError) Error() string {
 		s += ": " + hint
 	}
 	if e.err.OutcomeUnknown && e.err.Code != connect.CodeUnimplemented {
-		s += "; whether it was done is not known"
+		s += "; the outcome is unknown"
 	}
 	return s
 }
 
-// Failed makes the error of a call, or of the reader's own interruption.
+// Failed converts the error of an API call into a user-facing error. It returns ErrInterrupted if ctx was cancelled, and nil for nil.
 func Failed(ctx context.Context, server, op string, err error) error {
 	switch {
 	case err == nil:
@@ -239,30 +239,30 @@ func Failed(ctx context.Context, server, op string, err error) error {
 	return e
 }
 
-// Message is an error's text on one line; only a list of faults has one line for each.
+// Message formats err on one line, or Faults on one line each.
 func Message(err error) string {
 	if f, ok := errors.AsType[Faults](err); ok {
 		return f.Error()
 	}
 	lines := strings.Split(strings.TrimSpace(storage.Text(err)), "\n")
 	for i, l := range lines {
-		lines[i] = strings.TrimSuffix(l, ": "+storage.ErrInvalid.Error()) // the rest of the line says it better
+		lines[i] = strings.TrimSuffix(l, ": "+storage.ErrInvalid.Error()) // redundant after the specific message
 	}
-	return string(terminal.Visible([]byte(strings.Join(lines, "; ")))) // it may quote what was read
+	return string(terminal.Visible([]byte(strings.Join(lines, "; ")))) // the message may quote input
 }
 
-// Faults are everything that is wrong with a configuration.
+// Faults collects all errors in a configuration.
 type Faults struct{ List []string }
 
-// Error is one fault a line.
+// Error returns one line per error.
 func (f Faults) Error() string {
 	if len(f.List) == 1 {
 		return "configuration: " + f.List[0]
 	}
-	return fmt.Sprintf("configuration: %d faults:\n  %s", len(f.List), strings.Join(f.List, "\n  "))
+	return fmt.Sprintf("configuration: %d errors:\n  %s", len(f.List), strings.Join(f.List, "\n  "))
 }
 
-// Add takes one in.
+// Add appends a formatted error.
 func (f *Faults) Add(format string, args ...any) {
 	f.List = append(f.List, fmt.Sprintf(format, args...))
 }

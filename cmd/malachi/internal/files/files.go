@@ -1,4 +1,4 @@
-// Package files holds paths as people type them, and files that are replaced whole.
+// Package files expands user-supplied paths and replaces files atomically.
 package files
 
 import (
@@ -8,7 +8,7 @@ import (
 	"strings"
 )
 
-// Home is a path of which ~ is the user's home folder, as in a shell.
+// Home expands a leading ~/ to the user's home directory.
 func Home(s string) (string, error) {
 	if !strings.HasPrefix(s, "~") {
 		return s, nil
@@ -16,12 +16,12 @@ func Home(s string) (string, error) {
 	home, err := os.UserHomeDir()
 	rest, ok := strings.CutPrefix(s, "~/")
 	if err != nil || !ok {
-		return "", errors.New("~ is not known here: write the whole path")
+		return "", errors.New("cannot expand ~: use an absolute path")
 	}
 	return filepath.Join(home, rest), nil
 }
 
-// Replace puts a text in place of a file. After a crash the file has the old text or the new one.
+// Replace atomically replaces a file. After a crash it has either the old or the new content.
 func Replace(path, text string) error {
 	temp := path + ".tmp"
 	f, err := os.Create(temp)
@@ -29,7 +29,7 @@ func Replace(path, text string) error {
 		return err
 	}
 	if _, err = f.WriteString(text); err == nil {
-		err = f.Sync() // else a crash could leave an empty file under the name
+		err = f.Sync() // otherwise a crash could leave an empty file after the rename
 	}
 	if err = errors.Join(err, f.Close()); err != nil {
 		return err
@@ -37,7 +37,7 @@ func Replace(path, text string) error {
 	return os.Rename(temp, path)
 }
 
-// Program is the absolute path of this program.
+// Program returns the absolute path of the running executable.
 func Program() string {
 	path, err := os.Executable()
 	if err != nil {
@@ -46,7 +46,7 @@ func Program() string {
 	return path
 }
 
-// Absolute makes a path independent of the folder it was given in.
+// Absolute returns the absolute form of path, or path itself if that fails.
 func Absolute(path string) string {
 	if abs, err := filepath.Abs(path); err == nil {
 		return abs

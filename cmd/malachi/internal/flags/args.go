@@ -9,19 +9,19 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 )
 
-// Group is a command that only holds others.
+// Group returns a command that only has subcommands.
 func Group(use, short string, commands ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{Use: use, Short: short, Args: Subcommand, RunE: NeedsSubcommand}
 	cmd.AddCommand(commands...)
 	return cmd
 }
 
-// NeedsSubcommand tells which commands there are below one that does nothing by itself.
+// NeedsSubcommand returns a usage error that lists the subcommands.
 func NeedsSubcommand(cmd *cobra.Command, _ []string) error {
 	return exit.Usage("%s needs a command: %s", cmd.CommandPath(), strings.Join(commandNames(cmd), ", "))
 }
 
-// Subcommand refuses a word that is no command, and names the nearest one.
+// Subcommand rejects an unknown subcommand and suggests the closest one.
 func Subcommand(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return nil
@@ -54,7 +54,7 @@ func commandNames(cmd *cobra.Command) (names []string) {
 	return names
 }
 
-// NoArgs refuses words that a command does not take.
+// NoArgs rejects positional arguments.
 func NoArgs(_ *cobra.Command, args []string) error {
 	if len(args) > 0 {
 		return exit.Usage("%q is not expected here", args[0])
@@ -62,7 +62,7 @@ func NoArgs(_ *cobra.Command, args []string) error {
 	return nil
 }
 
-// SomeArgs wants one word or more.
+// SomeArgs requires at least one argument.
 func SomeArgs(what string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if len(args) == 0 {
@@ -72,7 +72,7 @@ func SomeArgs(what string) cobra.PositionalArgs {
 	}
 }
 
-// OneArg wants exactly one word.
+// OneArg requires exactly one argument.
 func OneArg(what string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		switch {
@@ -85,7 +85,7 @@ func OneArg(what string) cobra.PositionalArgs {
 	}
 }
 
-// Pairs reads k=v words.
+// Pairs parses the key=value arguments of a flag.
 func Pairs(flag string, words []string) ([][2]string, error) {
 	var out [][2]string
 	for _, w := range words {
@@ -98,7 +98,7 @@ func Pairs(flag string, words []string) ([][2]string, error) {
 	return out, nil
 }
 
-// TopicAnd wants a topic and n words more.
+// TopicAnd requires a topic and n more arguments.
 func TopicAnd(what string, n int) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		switch {

@@ -11,7 +11,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 )
 
-// Confirm asks before something that has no way back. An interruption ends the question; its read is then left to the end of the process.
+// Confirm prompts before an irreversible action, unless yes is set. If ctx is cancelled, the goroutine that reads stdin remains until the process exits.
 func Confirm(ctx context.Context, std terminal.Streams, yes bool, question string) error {
 	if yes {
 		return nil
@@ -22,7 +22,7 @@ func Confirm(ctx context.Context, std terminal.Streams, yes bool, question strin
 	fmt.Fprintf(std.Err, "%s [y/N] ", question)
 	answer := make(chan string, 1)
 	go func() {
-		line, _ := bufio.NewReader(io.LimitReader(std.In, 64)).ReadString('\n') // what cannot be read is no yes
+		line, _ := bufio.NewReader(io.LimitReader(std.In, 64)).ReadString('\n') // a read error means no
 		answer <- line
 	}()
 	line := ""
@@ -31,7 +31,7 @@ func Confirm(ctx context.Context, std terminal.Streams, yes bool, question strin
 	case <-ctx.Done():
 	}
 	if line == "" {
-		fmt.Fprintln(std.Err) // nobody has typed the end of the line
+		fmt.Fprintln(std.Err) // end the prompt's line
 	}
 	if ctx.Err() != nil {
 		return fmt.Errorf("not confirmed: nothing was done: %w", exit.ErrInterrupted)
@@ -42,10 +42,10 @@ func Confirm(ctx context.Context, std terminal.Streams, yes bool, question strin
 	return nil
 }
 
-// MustConfirm refuses early what Confirm could not ask.
+// MustConfirm fails early if Confirm would need a terminal and there is none.
 func MustConfirm(std terminal.Streams, yes bool) error {
 	if yes || terminal.Is(std.In) {
 		return nil
 	}
-	return exit.Usage("there is no terminal to ask on: pass --yes if you mean it")
+	return exit.Usage("confirmation needs a terminal: pass --yes to proceed")
 }

@@ -1,5 +1,4 @@
-// Package flags reads the command line: flags with units and choices, the words behind a command, and the answer to "are you sure?". Its errors name the
-// fault and, where a word is nearly right, the one that was meant.
+// Package flags provides typed flags, argument validation, confirmation prompts and spelling suggestions for the CLI.
 package flags
 
 import (
@@ -15,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/internal/values"
 )
 
-// valueFlag is a flag whose text package values reads.
+// valueFlag adapts a parser and a formatter to pflag.Value.
 type valueFlag[T any] struct {
 	to    *T
 	kind  string
@@ -26,7 +25,7 @@ type valueFlag[T any] struct {
 func (f valueFlag[T]) String() string { return f.text(*f.to) }
 func (f valueFlag[T]) Type() string   { return f.kind }
 
-// Set refuses what cannot be read.
+// Set parses s, and keeps the old value on an error.
 func (f valueFlag[T]) Set(s string) (err error) {
 	v, err := f.parse(s)
 	if err == nil {
@@ -35,30 +34,30 @@ func (f valueFlag[T]) Set(s string) (err error) {
 	return err
 }
 
-// Duration takes a duration into to, which holds the default until then.
+// Duration returns a duration flag that stores its value in to.
 func Duration(to *time.Duration, byDefault time.Duration) pflag.Value {
 	*to = byDefault
 	return valueFlag[time.Duration]{to, "duration", values.Duration, func(d time.Duration) string {
 		if d == 0 {
-			return "0" // help shows no default that is 0
+			return "0" // pflag omits a default of "0" from the help
 		}
 		return values.DurationText(d)
 	}}
 }
 
-// Count takes a whole number from 0 on into to, which holds the default until then.
+// Count returns a non-negative integer flag that stores its value in to.
 func Count[N int | int32 | int64 | uint64](to *N, byDefault N) pflag.Value {
 	*to = byDefault
 	return valueFlag[N]{to, "int", values.Count[N], func(n N) string { return fmt.Sprint(n) }}
 }
 
-// Path takes a path into to, which holds the default until then. Shells leave the ~ of --data=~/x as it is.
+// Path returns a path flag that stores its value in to. It expands ~, which shells leave unchanged in --data=~/x.
 func Path(to *string, byDefault string) pflag.Value {
 	*to = byDefault
 	return valueFlag[string]{to, "string", files.Home, func(s string) string { return s }}
 }
 
-// Size takes a number of bytes into to, which holds the default until then.
+// Size returns a byte size flag that stores its value in to.
 func Size(to *int, byDefault int) pflag.Value {
 	*to = byDefault
 	return valueFlag[int]{to, "size", func(s string) (int, error) {
@@ -73,13 +72,13 @@ type Choice struct {
 	of    []string
 }
 
-// String is the value.
+// String returns the selected value.
 func (c *Choice) String() string { return c.Value }
 
 // Type lists the values.
 func (c *Choice) Type() string { return strings.Join(c.of, "|") }
 
-// Set refuses what is not one of the values.
+// Set selects s if it is an allowed value.
 func (c *Choice) Set(s string) error {
 	if !slices.Contains(c.of, s) {
 		return fmt.Errorf("want %s", strings.Join(c.of, ", "))
@@ -88,7 +87,7 @@ func (c *Choice) Set(s string) error {
 	return nil
 }
 
-// NewChoice is a choice that has a value from the start, which need not be one of those that can be chosen.
+// NewChoice returns a Choice with a default, which need not be an allowed value.
 func NewChoice(value string, of ...string) Choice { return Choice{value, of} }
 
 // Output adds -o. The first value is the default.
@@ -98,7 +97,7 @@ func Output(cmd *cobra.Command, usage string, of ...string) *Choice {
 	return c
 }
 
-// MessageOutput is the -o of everything that shows a message.
+// MessageOutput adds -o with the formats table, json and yaml.
 func MessageOutput(cmd *cobra.Command) *Choice {
-	return Output(cmd, "table for people; json is the API's response message, yaml the same", "table", "json", "yaml")
+	return Output(cmd, "output format", "table", "json", "yaml")
 }

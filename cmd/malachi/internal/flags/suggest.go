@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// findSuggestedCommand gives the command below another one that other programs call by this word, or nil.
+// findSuggestedCommand returns the descendant of cmd that lists word in SuggestFor, or nil.
 func findSuggestedCommand(cmd *cobra.Command, word string) *cobra.Command {
 	for _, c := range cmd.Commands() {
 		if slices.Contains(c.SuggestFor, strings.ToLower(word)) {
@@ -21,7 +21,7 @@ func findSuggestedCommand(cmd *cobra.Command, word string) *cobra.Command {
 	return nil
 }
 
-// Nearest gives the candidate that takes the fewest edits to become, if that is close enough to be meant. Of two it is the longer one: people leave letters out rather than add some.
+// Nearest returns the candidate with the smallest edit distance to word, if it is a plausible typo. Ties go to the longer candidate, because omitted letters are more common than extra ones.
 func Nearest(word string, candidates []string) (best string, found bool) {
 	limit := max(2, len(word)/3)
 	for _, c := range candidates {
@@ -33,7 +33,7 @@ func Nearest(word string, candidates []string) (best string, found bool) {
 	return best, found
 }
 
-// DidYouMean ends an error about an unknown word.
+// DidYouMean returns an error suffix that suggests the nearest candidate, or gives the fallback advice.
 func DidYouMean(word string, candidates []string, otherwise string) string {
 	if best, ok := Nearest(word, candidates); ok {
 		return fmt.Sprintf("; did you mean %s?", best)
@@ -41,8 +41,7 @@ func DidYouMean(word string, candidates []string, otherwise string) string {
 	return "; " + otherwise
 }
 
-// editDistance is the number of bytes to insert, delete, change, or swap with their neighbour to make b of a. Words from outside are cut:
-// none that is meant is longer.
+// editDistance counts the insertions, deletions, substitutions and transpositions between a and b. It considers only the first 64 bytes, to bound the work.
 func editDistance(a, b string) int {
 	a, b = a[:min(len(a), 64)], b[:min(len(b), 64)]
 	before, prev, row := make([]int, len(b)+1), make([]int, len(b)+1), make([]int, len(b)+1)

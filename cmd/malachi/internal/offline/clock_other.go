@@ -4,7 +4,7 @@ package offline
 
 import "github.com/malachilog/malachi/tiering/doctor"
 
-// clockState is not known here.
+// clockState returns only advice, because this platform does not report synchronization.
 func clockState() (doctor.Level, string) {
-	return doctor.OK, "see that something synchronises it: retention and --from TIME go by it"
+	return doctor.OK, "make sure that it is synchronized: retention and --from TIME depend on it"
 }

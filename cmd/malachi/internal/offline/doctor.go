@@ -15,19 +15,22 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
-// NewDoctor is malachi doctor.
+// NewDoctor returns the doctor command.
 func NewDoctor(std terminal.Streams) *cobra.Command {
-	cmd := flags.Group("doctor", "Try out whether a broker can run well here", newDoctorBucket(std), newDoctorLimits(std))
+	cmd := flags.Group("doctor", "Check a machine or bucket for problems", newDoctorBucket(std), newDoctorLimits(std))
 	var config, data string
-	cmd.Long = "Try out whether a broker can run well on this machine: its data folder, the speed of the disk, the clock, open files, the ports, the brokers that\n" +
-		"it is to join, and its bucket. It changes nothing and works while the broker runs: then it says whether that serves, too. Exit code 8: something is at fault."
+	cmd.Long = `Check this machine's data directory, disk speed, clock, file limit and ports,
+the brokers in "join", and the bucket. It is safe to run next to a running
+broker, and then also checks its readiness.
+
+Exit code 8 means that a check failed.`
 	cmd.Example = "  malachi doctor --config /etc/malachi/server.yaml\n  malachi doctor --data /var/lib/malachi"
-	cmd.Flags().VarP(flags.Path(&config, ""), "config", "c", "the broker's configuration, a YAML `FILE`")
-	cmd.Flags().Var(flags.Path(&data, ""), "data", "its data `FOLDER`, where it has no file")
+	cmd.Flags().VarP(flags.Path(&config, ""), "config", "c", "the broker's configuration `FILE`")
+	cmd.Flags().Var(flags.Path(&data, ""), "data", "data directory `DIR`, instead of --config")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if config == "" && data == "" {
-			return exit.Usage("name the broker's configuration with --config, or the folder for its data with --data; or try out a bucket: malachi doctor bucket URL")
+			return exit.Usage("pass --config or --data, or check a bucket with malachi doctor bucket URL")
 		}
 		cfg, err := doctorConfig(config, data)
 		if err != nil {
@@ -40,17 +43,19 @@ func NewDoctor(std terminal.Streams) *cobra.Command {
 		if err := showFindings(std, out.Value, "", found); err != nil {
 			return err
 		}
-		return failOnFaults("a broker cannot run well here", found)
+		return failOnFaults("this machine is not fit to run a broker", found)
 	}
 	return cmd
 }
 
 func newDoctorBucket(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "bucket URL", Short: "Try out whether a bucket does what Malachi needs",
-		Long: "Try out whether a bucket does what Malachi needs: puts, conditional ones too, reads, lists, uploads in parts, deletions, checksums, the clock,\n" +
-			"and the bucket's own rules. It needs no broker, and the credentials that a broker would have. What it writes, about 5 MiB under a name of\n" +
-			"its own, it removes. Exit code 8: something is at fault.",
+		Use: "bucket URL", Short: "Check that a bucket supports Malachi",
+		Long: `Test a bucket's puts, conditional puts, reads, listings, multipart uploads,
+deletes, checksums, clock and lifecycle rules. Run it with the brokers'
+credentials; no broker is needed. It writes and removes about 5 MiB.
+
+Exit code 8 means that a check failed.`,
 		Example: "  malachi doctor bucket 's3://my-logs/malachi?region=eu-central-1'\n  malachi doctor bucket dir:/mnt/backup",
 		Args:    flags.OneArg("bucket's URL"),
 	}
@@ -60,9 +65,9 @@ func newDoctorBucket(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		if target.Dir != nil { // opening would make it, which a broker may, and who only asks does not want
+		if target.Dir != nil { // opening the bucket would create the directory
 			if _, err := os.Stat(target.Dir.Path); err != nil {
-				return fmt.Errorf("look at the folder: %w", err)
+				return fmt.Errorf("check the directory: %w", err)
 			}
 		}
 		found, err := examineBucket(cmd.Context(), args[0])
@@ -75,19 +80,20 @@ func newDoctorBucket(std terminal.Streams) *cobra.Command {
 		if cmd.Context().Err() != nil {
 			return exit.ErrInterrupted
 		}
-		return failOnFaults("the bucket does not do what Malachi needs", found)
+		return failOnFaults("the bucket does not meet Malachi's requirements", found)
 	}
 	return cmd
 }
 
-// recommendedOpenFiles is below what a broker with many clients or segments wants to open.
+// recommendedOpenFiles is enough for a broker with many clients or segments.
 const recommendedOpenFiles = 65536
 
 func newDoctorLimits(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "limits", Short: "Say what this machine lets a broker open",
-		Long: "Say how many files and connections a broker may open that is started from here, and what it makes of that. It raises the limit by itself as far as\n" +
-			"the system lets it (the hard limit). A service has limits of its own: LimitNOFILE in systemd, --ulimit nofile with docker.",
+		Use: "limits", Short: "Show the limit on open files and connections",
+		Long: `Show how many files and connections a broker started from this shell could open.
+Brokers raise the soft limit to the hard limit automatically. Services have
+their own limits: LimitNOFILE in systemd, --ulimit nofile in Docker.`,
 		Example: "  malachi doctor limits",
 		Args:    flags.NoArgs,
 	}
@@ -98,10 +104,10 @@ func newDoctorLimits(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-// checkOpenFiles is how much a broker may open.
+// checkOpenFiles reports the file descriptor limit and how a broker divides it.
 func checkOpenFiles() doctor.Finding {
 	n := vfs.Descriptors()
-	f := doctor.Finding{Check: "open files", Level: doctor.OK, Text: fmt.Sprintf("%d: up to %d clients, and %d open files of segments that are written", n, n/2, min(n/4, 4096))}
+	f := doctor.Finding{Check: "open files", Level: doctor.OK, Text: fmt.Sprintf("%d: up to %d clients and %d open segment files", n, n/2, min(n/4, 4096))}
 	if n < recommendedOpenFiles {
 		f.Level = doctor.Warning
 		f.Text += fmt.Sprintf("; raise the hard limit to %d or more", recommendedOpenFiles)
@@ -127,7 +133,7 @@ func showFindings(std terminal.Streams, format, url string, found []doctor.Findi
 	return terminal.ShowJSON(std.Out, format, b)
 }
 
-// failOnFaults is an error if there is a fault.
+// failOnFaults returns exit.ErrCheck if any finding is a fault.
 func failOnFaults(what string, found []doctor.Finding) error {
 	faults := 0
 	for _, f := range found {

@@ -30,22 +30,22 @@ import (
 )
 
 const (
-	slowBarrier     = 5 * time.Millisecond // a write waits for one barrier of a quorum of the disks
+	slowBarrier     = 5 * time.Millisecond // every write waits for an fsync on a quorum
 	verySlowBarrier = 50 * time.Millisecond
 	measureFor      = 2 * time.Second
 	seedTimeout     = 3 * time.Second
 )
 
-// machine is where a broker is to run.
+// machine collects the findings about a broker's host.
 type machine struct {
 	cfg      broker.Config
-	running  bool          // a broker runs on the folder
-	timeout  time.Duration // for each broker that is asked
-	unknown  bool          // it is not known whether one does, as this user may not look
+	running  bool          // a broker has locked the data directory
+	timeout  time.Duration // for each request to a broker
+	unknown  bool          // permissions hide whether a broker is running
 	findings []doctor.Finding
 }
 
-// examineMachine tries out all that a broker of this configuration needs. Only if the configuration is the broker's whole one does it say where one answers that runs.
+// examineMachine runs all checks for a broker with this configuration. It checks readiness only if whole is set, meaning that cfg has the broker's real addresses.
 func examineMachine(ctx context.Context, cfg broker.Config, whole bool) []doctor.Finding {
 	m := machine{cfg: cfg.WithDefaults(), timeout: seedTimeout}
 	m.addFinding("build", doctor.OK, "%s/%s, data format %d, level %d", runtime.GOOS, runtime.GOARCH, datadir.Format, storage.CurrentLevel)
@@ -77,13 +77,13 @@ func (m *machine) addFinding(check string, level doctor.Level, format string, ar
 	m.findings = append(m.findings, doctor.Finding{Check: check, Level: level, Text: fmt.Sprintf(format, args...)})
 }
 
-// checkDataDir looks at the data folder, and reports whether there is one.
+// checkDataDir checks the data directory, and reports whether it exists and is accessible.
 func (m *machine) checkDataDir() bool {
 	const check = "data folder"
 	st, err := os.Stat(m.cfg.Data)
 	switch {
 	case errors.Is(err, os.ErrNotExist):
-		m.addFinding(check, doctor.OK, "%s is not there yet: the broker makes it. Make it yourself to have its disk measured", m.cfg.Data)
+		m.addFinding(check, doctor.OK, "%s does not exist yet: the broker will create it. Create it now to measure its disk", m.cfg.Data)
 		return false
 	case errors.Is(err, os.ErrPermission):
 		return m.reportPermissionError(check, err)
@@ -91,7 +91,7 @@ func (m *machine) checkDataDir() bool {
 		m.addFinding(check, doctor.Fault, "%v", err)
 		return false
 	case !st.IsDir():
-		m.addFinding(check, doctor.Fault, "%s is a file: name a folder", m.cfg.Data)
+		m.addFinding(check, doctor.Fault, "%s is a file, not a directory", m.cfg.Data)
 		return false
 	}
 	marker, err := os.ReadFile(filepath.Join(m.cfg.Data, "MALACHI"))
@@ -125,9 +125,9 @@ func (m *machine) checkDataDir() bool {
 			return true
 		}
 	}
-	state := "no broker runs on it"
+	state := "the broker is stopped"
 	if m.running {
-		state = "the broker runs"
+		state = "the broker is running"
 	}
 	if d.StorageFailed != "" {
 		m.addFinding(check, doctor.Fault, "broker %s of cluster %s: its storage has failed: %s. See `malachi broker clear-failed`", d.Broker, d.Cluster, d.StorageFailed)
@@ -137,18 +137,18 @@ func (m *machine) checkDataDir() bool {
 	if d.Cluster == "" {
 		of = "which belongs to no cluster yet"
 	}
-	m.addFinding(check, doctor.OK, "%s is of broker %s, %s, level %d; %s", m.cfg.Data, d.Broker, of, d.Level, state)
+	m.addFinding(check, doctor.OK, "%s belongs to broker %s, %s, level %d; %s", m.cfg.Data, d.Broker, of, d.Level, state)
 	return true
 }
 
-// reportPermissionError tells of a folder of another user's. Nothing else can be said of it.
+// reportPermissionError records that the data directory is inaccessible, and returns false.
 func (m *machine) reportPermissionError(check string, err error) bool {
 	m.unknown = true
 	m.addFinding(check, doctor.Fault, "%v: run this as the user that the broker runs as", err)
 	return false
 }
 
-// checkDisk measures the disk of the data folder.
+// checkDisk measures free space, fsync latency and write throughput.
 func (m *machine) checkDisk(ctx context.Context) {
 	if dir, err := vfs.NewOS(m.cfg.Data); err == nil {
 		free, total, err := dir.Space(".")
@@ -163,13 +163,13 @@ func (m *machine) checkDisk(ctx context.Context) {
 		m.addFinding("disk speed", doctor.Fault, "%v", err)
 		return
 	}
-	text := fmt.Sprintf("a write is durable after %v, %.0f MB/s", f.Barrier.Round(10*time.Microsecond), f.DirectMBps)
+	text := fmt.Sprintf("fsync latency %v, %.0f MB/s", f.Barrier.Round(10*time.Microsecond), f.DirectMBps)
 	if m.running {
-		text += ", beside the broker's own"
+		text += ", in addition to the broker's load"
 	}
 	switch {
 	case f.Barrier > verySlowBarrier:
-		m.addFinding("disk speed", doctor.Warning, "%s: producers wait that long for each answer. Put the data on a local SSD", text)
+		m.addFinding("disk speed", doctor.Warning, "%s: every acknowledgement takes at least that long. Use a local SSD", text)
 	case f.Barrier > slowBarrier:
 		m.addFinding("disk speed", doctor.Warning, "%s: slow. Local NVMe disks take less than 1ms", text)
 	default:
@@ -177,20 +177,20 @@ func (m *machine) checkDisk(ctx context.Context) {
 	}
 }
 
-// checkFreeSpace tells what a broker makes of what is free.
+// checkFreeSpace compares the free space with the disk reserve.
 func (m *machine) checkFreeSpace(free, total uint64) {
 	reserve := rangelog.Config{DiskReserve: m.cfg.DiskReserve}.Reserve(total)
 	level, text := doctor.OK, ""
 	switch {
 	case free < reserve:
-		level, text = doctor.Fault, fmt.Sprintf(": a broker takes no records, as its reserve is %s (`disk_reserve`). Make room", terminal.Size(reserve))
+		level, text = doctor.Fault, fmt.Sprintf(": below `disk_reserve` (%s), so the broker refuses writes. Free some space", terminal.Size(reserve))
 	case free < max(total/20, 2*reserve):
-		level, text = doctor.Warning, fmt.Sprintf(": a broker refuses records when only its reserve of %s is left (`disk_reserve`)", terminal.Size(reserve))
+		level, text = doctor.Warning, fmt.Sprintf(": the broker refuses writes below `disk_reserve` (%s)", terminal.Size(reserve))
 	}
 	m.addFinding("disk space", level, "%s of %s are free%s", terminal.Size(free), terminal.Size(total), text)
 }
 
-// checkPorts tries to listen where the broker is to.
+// checkPorts tries to bind each listen address.
 func (m *machine) checkPorts() {
 	taken := 0
 	for _, l := range []struct{ key, address string }{{"api", m.cfg.API}, {"ops", m.cfg.Ops}, {"rpc", m.cfg.RPC}, {"raft", m.cfg.Raft}, {"gossip", m.cfg.Gossip}} {
@@ -203,7 +203,7 @@ func (m *machine) checkPorts() {
 			if m.unknown {
 				continue
 			}
-			m.addFinding("port "+l.key, doctor.Fault, "%v: end what uses it, or set `%s` to another address", err, l.key)
+			m.addFinding("port "+l.key, doctor.Fault, "%v: stop the process that uses it, or set `%s` to another address", err, l.key)
 		}
 	}
 	switch {
@@ -212,11 +212,11 @@ func (m *machine) checkPorts() {
 	case taken == 0:
 		m.addFinding("ports", doctor.OK, "all five are free")
 	case m.unknown:
-		m.addFinding("ports", doctor.Warning, "%d of five are in use, by the broker if it runs", taken)
+		m.addFinding("ports", doctor.Warning, "%d of five are in use, possibly by the broker", taken)
 	}
 }
 
-// checkReadiness asks the broker that runs here whether it serves.
+// checkReadiness queries /readyz of the running broker.
 func (m *machine) checkReadiness(ctx context.Context) {
 	host, port, err := net.SplitHostPort(m.cfg.Ops)
 	if err != nil || port == "0" {
@@ -226,20 +226,19 @@ func (m *machine) checkReadiness(ctx context.Context) {
 	first, more, _ := strings.Cut(strings.TrimSpace(text), "\n")
 	switch {
 	case err != nil:
-		m.addFinding("readiness", doctor.Fault, "the broker runs and does not say whether it serves: %v. If it hangs, keep its log and `malachi debug bundle`, and start it again", err)
+		m.addFinding("readiness", doctor.Fault, "the broker is running but /readyz failed: %v. If it hangs, save its log and `malachi debug bundle`, then restart it", err)
 	case status != http.StatusOK:
 		m.addFinding("readiness", doctor.Warning, "%s", first)
 	case more != "":
-		m.addFinding("readiness", doctor.Warning, "it serves, but: %s", strings.ReplaceAll(more, "\n", "; "))
+		m.addFinding("readiness", doctor.Warning, "ready, but: %s", strings.ReplaceAll(more, "\n", "; "))
 	default:
-		m.addFinding("readiness", doctor.OK, "it serves")
+		m.addFinding("readiness", doctor.OK, "ready")
 	}
 }
 
-// maxResponseBytes is how much is read of an answer.
 const maxResponseBytes = 4 << 10
 
-// httpGet asks a broker as another broker would. A process that hangs still takes connections, so only an answer counts.
+// httpGet requests a path with the broker's TLS identity. A dial would not be enough, because a hung process still accepts connections.
 func (m *machine) httpGet(ctx context.Context, secure bool, address, path string) (status int, text string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, m.timeout)
 	defer cancel()
@@ -261,7 +260,7 @@ func (m *machine) httpGet(ctx context.Context, secure bool, address, path string
 	}
 	res, err := way.RoundTrip(req)
 	if errors.Is(err, context.DeadlineExceeded) {
-		err = fmt.Errorf("nothing came within %v", m.timeout)
+		err = fmt.Errorf("no response within %v", m.timeout)
 	}
 	if err != nil {
 		return 0, "", err
@@ -270,18 +269,18 @@ func (m *machine) httpGet(ctx context.Context, secure bool, address, path string
 	return res.StatusCode, string(b), errors.Join(err, res.Body.Close())
 }
 
-// checkSeeds tries to reach the brokers that this one is to join.
+// checkSeeds contacts each broker in the join list.
 func (m *machine) checkSeeds(ctx context.Context) {
 	for _, address := range m.cfg.Join {
 		if _, _, err := m.httpGet(ctx, m.cfg.TLS.CA != "", address, "/"); err != nil {
-			m.addFinding("join", doctor.Warning, "%s does not answer: %v", address, err)
+			m.addFinding("join", doctor.Warning, "%s is unreachable: %v", address, err)
 			continue
 		}
-		m.addFinding("join", doctor.OK, "%s answers", address)
+		m.addFinding("join", doctor.OK, "%s is reachable", address)
 	}
 }
 
-// examineBucket tries out a bucket. Errors: objectstore.ErrInvalid for a URL that can be none.
+// examineBucket runs the bucket checks. It returns objectstore.ErrInvalid for a malformed URL.
 func examineBucket(ctx context.Context, url string) (found []doctor.Finding, err error) {
 	b, err := bucketurl.Open(ctx, url)
 	switch {
@@ -294,11 +293,11 @@ func examineBucket(ctx context.Context, url string) (found []doctor.Finding, err
 	return doctor.Examine(ctx, b), nil
 }
 
-// doctorConfig is what the broker is to run with.
+// doctorConfig builds the broker configuration from --config or --data.
 func doctorConfig(config, data string) (broker.Config, error) {
 	switch {
 	case config != "" && data != "":
-		return broker.Config{}, exit.Usage("--config names the data folder: leave out --data")
+		return broker.Config{}, exit.Usage("--config already sets the data directory: omit --data")
 	case config != "":
 		return server.ReadConfig(config)
 	}

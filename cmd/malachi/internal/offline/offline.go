@@ -1,7 +1,6 @@
-// Package offline has the commands that need no running broker: they read and mend the files in a data folder, have one broker go on after the others are lost,
-// and try out a bucket and the limits of this machine.
+// Package offline implements the commands that need no running broker: inspecting and repairing segment files, recovering from a lost quorum, and checking a machine or bucket.
 //
-// A data folder is locked while a command works on it, so that no broker starts meanwhile.
+// Commands lock the data directory, so that no broker starts while they use it.
 package offline
 
 import (
@@ -30,55 +29,54 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// lockedDataDir is one that is looked at while no broker runs on it.
+// lockedDataDir is the data directory of a stopped broker.
 type lockedDataDir struct {
 	*vfs.OS
 	path string
 	lock io.Closer
 }
 
-// openDataDir opens a data folder, and locks it, so that no broker starts on it meanwhile. It makes nothing: a path that is no data folder
-// gives errNothingHere. Errors beside: storage.ErrFolderRefused for one in use, of a newer format, or with a damaged marker.
+// openDataDir opens and locks an existing data directory. It returns exit.ErrNothingHere if the path is not one, and storage.ErrFolderRefused if it is in use, has a newer format or has a corrupt marker.
 func openDataDir(dir string) (_ *lockedDataDir, err error) {
 	if dir == "" {
-		return nil, exit.Usage("name the data folder with --data")
+		return nil, exit.Usage("--data is required")
 	}
 	st, err := os.Stat(dir)
 	switch {
 	case errors.Is(err, fs.ErrNotExist), err == nil && !st.IsDir():
-		return nil, fmt.Errorf("%s is not a folder: %w", dir, exit.ErrNothingHere)
+		return nil, fmt.Errorf("%s is not a directory: %w", dir, exit.ErrNothingHere)
 	case err != nil:
-		return nil, fmt.Errorf("open data folder: %w", err)
+		return nil, fmt.Errorf("open data directory: %w", err)
 	}
 	marker, err := os.ReadFile(filepath.Join(dir, "MALACHI"))
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf("%s is not a data folder (it has no file MALACHI): %w", dir, exit.ErrNothingHere)
+		return nil, fmt.Errorf("%s is not a data directory (it has no MALACHI file): %w", dir, exit.ErrNothingHere)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("open data folder: %w", err)
+		return nil, fmt.Errorf("open data directory: %w", err)
 	}
 	if _, err := datadir.Parse(marker); err != nil {
-		return nil, fmt.Errorf("data folder %s: %w", dir, err)
+		return nil, fmt.Errorf("data directory %s: %w", dir, err)
 	}
 	f := &lockedDataDir{path: dir}
 	if f.OS, err = vfs.NewOS(dir); err != nil {
-		return nil, fmt.Errorf("open data folder: %w", err)
+		return nil, fmt.Errorf("open data directory: %w", err)
 	}
 	if f.lock, err = f.Lock("LOCK"); err != nil {
 		if errors.Is(err, vfs.ErrLocked) {
-			err = fmt.Errorf("%w: a broker runs on it; stop it first", storage.ErrDataDirRefused)
+			err = fmt.Errorf("%w: a broker is using it; stop it first", storage.ErrDataDirRefused)
 		}
-		return nil, errors.Join(fmt.Errorf("data folder %s: %w", dir, err), f.Close())
+		return nil, errors.Join(fmt.Errorf("%s: %w", dir, err), f.Close())
 	}
 	return f, nil
 }
 
-// release releases the folder.
+// release unlocks and closes the directory, and joins any errors with err.
 func (f *lockedDataDir) release(err error) error { return errors.Join(err, f.lock.Close(), f.Close()) }
 
 // dataFlag adds --data.
 func dataFlag(cmd *cobra.Command, data *string) {
-	cmd.Flags().Var(flags.Path(data, ""), "data", "the data `FOLDER` of a broker that does not run (required)")
+	cmd.Flags().Var(flags.Path(data, ""), "data", "data directory `DIR` of a stopped broker (required)")
 }
 
 // ListDataDir lists the segment files of one topic, or of all.
@@ -150,14 +148,16 @@ func (f *lockedDataDir) appendSegment(name, topic string, all *v1.ListSegmentsRe
 
 func toTime(t storage.Time) time.Time { return time.Unix(0, int64(t)) }
 
-// NewSegmentVerify is malachi segment verify.
+// NewSegmentVerify returns the segment verify command.
 func NewSegmentVerify(std terminal.Streams) *cobra.Command {
 	var data string
 	cmd := &cobra.Command{
 		Use:   "verify",
-		Short: "Read every byte of a data folder and check it",
-		Long: "Read every batch of every segment file and every journal group that a recovery would replay, and check them. Nothing is\n" +
-			"written. Exit code 8: something is damaged; it says which files, where and why. 3: there is nothing to check.",
+		Short: "Verify the checksums in a data directory",
+		Long: `Verify every batch in the segment files of a stopped broker, and the part of the
+journal that recovery would replay. Nothing is written.
+
+Exit code 8 means that files are damaged, and 3 that there is nothing to verify.`,
 		Example: "  malachi segment verify --data malachi-data",
 		Args:    flags.NoArgs,
 	}
@@ -194,7 +194,7 @@ func NewSegmentVerify(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-// verifyError gives damage its exit code and the path as a person can open it.
+// verifyError adds exit.ErrCheck and the full file path to a corruption error.
 func verifyError(data string, err error) error {
 	if d, ok := errors.AsType[*layout.FileDamage](err); ok {
 		return fmt.Errorf("%s is damaged at byte %d: %w: %w", filepath.Join(data, filepath.FromSlash(d.Path)), d.Pos, exit.ErrCheck, d.Reason)
@@ -219,14 +219,15 @@ func showReport(std terminal.Streams, format string, r layout.Report) error {
 	return terminal.ShowJSON(std.Out, format, b)
 }
 
-// NewSegmentRebuild is malachi segment rebuild.
+// NewSegmentRebuild returns the segment rebuild-index command.
 func NewSegmentRebuild(std terminal.Streams) *cobra.Command {
 	var data string
 	cmd := &cobra.Command{
 		Use:   "rebuild-index SEGMENT",
-		Short: "Write the damaged footer of a sealed segment again",
-		Long: "Write the footer of a sealed segment's file again from its batches, once all of them verify: equal to the byte to what it was, or\n" +
-			"not at all. Exit code 8: a batch is damaged; nothing was written.",
+		Short: "Rebuild the index of a sealed segment",
+		Long: `Rebuild the footer, which holds the index, of a sealed segment file from its
+batches. The result is identical to the original. If a batch is damaged, nothing
+is written and the exit code is 8.`,
 		Args: flags.OneArg("segment"),
 	}
 	dataFlag(cmd, &data)
@@ -245,7 +246,7 @@ func NewSegmentRebuild(std terminal.Streams) *cobra.Command {
 		case err != nil:
 			return offlineError(data, err)
 		case done:
-			terminal.Say(std.Err, "the index of %s was written again", id)
+			terminal.Say(std.Err, "rebuilt the index of %s", id)
 		default:
 			terminal.Say(std.Err, "%s is intact; nothing was written", id)
 		}
@@ -264,19 +265,19 @@ func offlineError(data string, err error) error {
 	return verifyError(data, err)
 }
 
-// NewSegmentDump is malachi segment dump.
+// NewSegmentDump returns the segment dump command.
 func NewSegmentDump(std terminal.Streams) *cobra.Command {
 	var data string
 	cmd := &cobra.Command{
 		Use:   "dump SEGMENT",
-		Short: "Show the parts of a segment's file: header, batches, footer",
-		Long: "Show the header, the batches that verify, and the footer of a segment's file, without the records. Exit code 8: it ended at\n" +
-			"something damaged.",
-		Example: "  malachi segment dump 4010b4d881322bc509da147005f2c151/0000000000000000-1/0 --data malachi-data",
+		Short: "Print the structure of a segment file",
+		Long: `Print the header, intact batches and footer of a segment file, without the
+records. Exit code 8 means that the dump stopped at damaged data.`,
+		Example: "  malachi segment dump 5f…/0000000000000000-1/0 --data malachi-data",
 		Args:    flags.OneArg("segment"),
 	}
 	dataFlag(cmd, &data)
-	out := flags.Output(cmd, "text for people, or one JSON object a line", "text", "json")
+	out := flags.Output(cmd, "output format; json prints one object per line", "text", "json")
 	cmd.RunE = func(_ *cobra.Command, args []string) (err error) {
 		id, err := ParseSegmentID(args[0])
 		if err != nil {
@@ -356,11 +357,11 @@ func pieceFields(p layout.Piece) (kind string, fields []field) {
 	}
 }
 
-// ParseSegmentID reads what segment list shows.
+// ParseSegmentID parses a segment ID argument, and returns a usage error if it is malformed.
 func ParseSegmentID(s string) (storage.SegmentID, error) {
 	id, err := storage.ParseSegmentID(s)
 	if err != nil {
-		return id, exit.Usage("segment %.100q: want an id as malachi segment list shows it", s)
+		return id, exit.Usage("segment %.100q: want an ID from malachi segment list", s)
 	}
 	return id, nil
 }

@@ -20,7 +20,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// NewClusterRecover is malachi cluster recover.
+// NewClusterRecover returns the cluster recover command.
 func NewClusterRecover(std terminal.Streams) *cobra.Command {
 	var (
 		config, data string
@@ -29,20 +29,24 @@ func NewClusterRecover(std terminal.Streams) *cobra.Command {
 		partial      bool
 	)
 	cmd := &cobra.Command{
-		Use: "recover", Short: "Go on with one broker after most disks were lost for good",
-		Long: "Make a stopped broker the only voter of the metadata groups that have lost their quorum, because the disks of most brokers are lost for\n" +
-			"good. Run it where the broker's data folder is. It shows first what is left and what may be missing, and asks. The brokers that it gives\n" +
-			"up never come back: empty their folders before you start them again. If they are only away, start them instead: then nothing is lost.\n\n" +
-			"The recovery reads the cluster's buckets and adds the segments, ranges, topics, consumer groups and\n" +
-			"policies that this broker missed. Run it with the broker's bucket credentials.",
+		Use: "recover", Short: "Recover from the permanent loss of a quorum",
+		Long: `Make a stopped broker the only voter of the Raft groups that have permanently
+lost their quorum. This can lose records. If the other brokers' disks are
+intact, restart them instead.
+
+Run the command on the surviving broker's machine, with its bucket credentials.
+It adds the segments, ranges, topics, consumer groups and policies that only the
+buckets have, shows a plan, and asks for confirmation.
+
+Empty the data directories of the lost brokers before you start them again.`,
 		Example: "  malachi cluster recover --config /etc/malachi/server.yaml --plan\n  malachi cluster recover --data /var/lib/malachi",
 		Args:    flags.NoArgs,
 	}
-	cmd.Flags().VarP(flags.Path(&config, ""), "config", "c", "the broker's configuration, a YAML `FILE`")
-	cmd.Flags().Var(flags.Path(&data, ""), "data", "its data `FOLDER`, where it has no file")
-	cmd.Flags().StringSliceVar(&lost, "lost", nil, "`BROKERS` whose disks are lost, by id; without it all others are")
-	cmd.Flags().BoolVar(&plan, "plan", false, "show what is left and change nothing")
-	cmd.Flags().BoolVar(&yes, "yes", false, "do not ask")
+	cmd.Flags().VarP(flags.Path(&config, ""), "config", "c", "the broker's configuration `FILE`")
+	cmd.Flags().Var(flags.Path(&data, ""), "data", "data directory `DIR`, instead of --config")
+	cmd.Flags().StringSliceVar(&lost, "lost", nil, "comma-separated `IDS` of the lost brokers (default: all others)")
+	cmd.Flags().BoolVar(&plan, "plan", false, "show the plan and stop")
+	cmd.Flags().BoolVar(&yes, "yes", false, "skip the confirmation")
 	cmd.Flags().BoolVar(&partial, "without-unreachable", false,
 		"recover without buckets that cannot be read or merged; the cluster stops writing to them")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -59,7 +63,7 @@ func NewClusterRecover(std terminal.Streams) *cobra.Command {
 		for _, text := range lost {
 			id, err := storage.ParseBrokerID(strings.TrimSpace(text))
 			if err != nil {
-				return exit.Usage("--lost %q: want the id of a broker, as malachi broker list shows it", text)
+				return exit.Usage("--lost %q: want a broker ID from malachi broker list", text)
 			}
 			ids = append(ids, id)
 		}
@@ -74,27 +78,27 @@ func NewClusterRecover(std terminal.Streams) *cobra.Command {
 			if plan {
 				return false
 			}
-			refused = flags.Confirm(cmd.Context(), std, yes, "Give these brokers up and go on with this one?")
+			refused = flags.Confirm(cmd.Context(), std, yes, "Declare these brokers lost and recover this one?")
 			return refused == nil
 		})
 		if err != nil || refused != nil || plan {
 			return cmp.Or(refused, err)
 		}
-		terminal.Say(std.Err, "recovered. What was in the metadata folder before is in %s: delete it once all is well.", done.Backup)
-		terminal.Say(std.Err, "Next: start this broker; empty the folders of the others, and start them to join it, or new ones.")
-		terminal.Say(std.Err, "Topics take records again once there are as many brokers as their policy needs. To write before that: malachi policy update default --replication-factor 1")
+		terminal.Say(std.Err, "recovered. The previous Raft directory is in %s: delete it once the cluster is healthy.", done.Backup)
+		terminal.Say(std.Err, "Next, start this broker. Then start the others with empty data directories.")
+		terminal.Say(std.Err, "Writes resume when there are enough brokers. To write sooner, run malachi policy update default --replication-factor 1")
 		return nil
 	}
 	return cmd
 }
 
-// recoverConfig is where the broker's folders are.
+// recoverConfig builds the broker configuration from --config or --data, and checks the data directory.
 func recoverConfig(config, data string) (broker.Config, error) {
 	switch {
 	case config == "" && data == "":
-		return broker.Config{}, exit.Usage("name the broker's configuration with --config, or its data folder with --data")
+		return broker.Config{}, exit.Usage("pass the broker's --config or --data")
 	case config != "" && data != "":
-		return broker.Config{}, exit.Usage("--config names the data folder: leave out --data")
+		return broker.Config{}, exit.Usage("--config already sets the data directory: omit --data")
 	}
 	cfg := broker.Config{Data: data}
 	if config != "" {
@@ -103,37 +107,37 @@ func recoverConfig(config, data string) (broker.Config, error) {
 			return cfg, err
 		}
 	}
-	f, err := openDataDir(cfg.Data) // it says what is wrong with one that is none, and makes nothing
+	f, err := openDataDir(cfg.Data) // unlike the broker, this does not create a missing directory
 	if err != nil {
 		return cfg, err
 	}
 	return cfg, f.release(nil)
 }
 
-// maxListedSegments bounds how many hurt segments are listed.
+// maxListedSegments limits each list of segments in the plan.
 const maxListedSegments = 20
 
 func printRecoveryPlan(out io.Writer, r broker.Recovery) {
-	terminal.Say(out, "cluster %s, as broker %s holds it: %s", r.Cluster, r.Broker, terminal.Count(r.Topics, "topic"))
+	terminal.Say(out, "cluster %s, according to broker %s: %s", r.Cluster, r.Broker, terminal.Count(r.Topics, "topic"))
 	brokers := func(what string, list []root.Broker) {
 		for _, b := range list {
 			terminal.Say(out, "  %s %s %s", what, b.ID, b.Addresses["api"])
 		}
 	}
-	brokers("goes on: ", r.Left)
-	brokers("given up:", r.GivenUp)
-	terminal.Say(out, "%s of the metadata can go on here alone", terminal.Count(r.Recovered, "group"))
+	brokers("surviving:    ", r.Left)
+	brokers("declared lost:", r.GivenUp)
+	terminal.Say(out, "this broker becomes the only voter of %s", terminal.Count(r.Recovered, "Raft group"))
 	if len(r.Quorum) > 0 {
-		terminal.Say(out, "groups with a quorum of the brokers that are left, not touched: %s", strings.Join(r.Quorum, ", "))
+		terminal.Say(out, "Raft groups that still have a quorum and are not changed: %s", strings.Join(r.Quorum, ", "))
 	}
 	if len(r.Elsewhere) > 0 {
-		terminal.Say(out, "groups in which only other brokers that are left have votes: %s. Run this on each of them, too", strings.Join(r.Elsewhere, ", "))
+		terminal.Say(out, "Raft groups whose only voters are other survivors: %s. Run this command on those brokers too", strings.Join(r.Elsewhere, ", "))
 	}
 	if len(r.Followed) > 0 {
-		terminal.Say(out, "groups whose voters are all lost: %s. They go on from what this broker had applied: a change that was answered last may be missing", strings.Join(r.Followed, ", "))
+		terminal.Say(out, "Raft groups whose voters are all lost: %s. They resume from this broker's state and may lack the latest changes", strings.Join(r.Followed, ", "))
 	}
-	terminal.Say(out, "its metadata ends with term %d, entry %d. What others were answered later is not here: if more brokers are left, run --plan on each of them, and recover on the one\n"+
-		"with the highest term, then entry", r.Term, r.Entry)
+	terminal.Say(out, "its metadata ends at term %d, entry %d. If several brokers survive, run --plan on each\n"+
+		"and recover the one with the highest term, then entry", r.Term, r.Entry)
 	hurt := func(list []recovery.Affected, what string) {
 		if len(list) == 0 {
 			return
@@ -146,11 +150,11 @@ func printRecoveryPlan(out io.Writer, r broker.Recovery) {
 			terminal.Say(out, "  and %d more", more)
 		}
 	}
-	hurt(r.Short, "took records, and too few copies are left to tell whether all are here: each ends where what is left ends, and its readers are told of a loss")
-	hurt(r.Lost, "of which no copy is left")
+	hurt(r.Short, "with too few surviving replicas to rule out lost records; consumers get a LOST gap")
+	hurt(r.Lost, "with no surviving replica")
 	printMerged(out, r.Merged)
 	if len(r.GivenUp) > 0 {
-		terminal.Say(out, "EMPTY the data folders of the brokers that are given up before any of them starts again. With their old folders they could go on as the old cluster.")
+		terminal.Say(out, "EMPTY the data directories of the lost brokers before you start them, or they could revive the old cluster.")
 	}
 }
 

@@ -28,15 +28,15 @@ import (
 
 const (
 	envPrefix = "MALACHI_"
-	maxConfig = 1 << 20 // bytes of a configuration file
+	maxConfig = 1 << 20 // maximum file size in bytes
 )
 
-// serverConfig is what `malachi server` runs with.
+// serverConfig is the parsed configuration of the server command.
 type serverConfig struct {
 	broker.Config
 	logLevel slog.Level
-	otel     map[string]string // variables of OpenTelemetry, which count where the environment has none
-	// environ are the keys that the environment has set, with their values: a fault of one is hard to find in the file.
+	otel     map[string]string // defaults for OTEL_ environment variables
+	// environ holds the settings from the environment, so that errors can point there instead of at the file.
 	environ map[string]string
 	given   []Setting
 }
@@ -44,10 +44,10 @@ type serverConfig struct {
 // Setting is one key that a configuration sets.
 type Setting struct {
 	Key, Value string
-	Origin     string // the file, or a variable of the environment
+	Origin     string // the file or environment variable
 }
 
-// environmentHint says which variables of the environment a fault speaks of, by key or by value; empty: none.
+// environmentHint returns an error suffix with the environment variables whose key or value occurs in fault, or "".
 func (c serverConfig) environmentHint(fault string) string {
 	var names []string
 	for _, key := range slices.Sorted(maps.Keys(c.environ)) {
@@ -63,7 +63,7 @@ func (c serverConfig) environmentHint(fault string) string {
 	return "; the environment sets " + strings.Join(names, " and ")
 }
 
-// annotateStartError names the environment in the error of a start, where it may be the reason.
+// annotateStartError adds environmentHint to TLS file and port errors.
 func (c serverConfig) annotateStartError(err error) error {
 	if _, file := errors.AsType[*transport.FileError](err); file || errors.Is(err, broker.ErrPortInUse) {
 		if by := c.environmentHint(err.Error()); by != "" {
@@ -73,13 +73,13 @@ func (c serverConfig) annotateStartError(err error) error {
 	return err
 }
 
-// setting is one key of the configuration. set takes the value as text.
+// setting is a configuration key and its parser.
 type setting struct {
 	key string
 	set func(*serverConfig, string) error
 }
 
-// settings are all keys there are.
+// settings lists all keys. Document new ones in deploy/server.example.yaml, the source of the configuration reference.
 var settings = []setting{
 	{"data", pathSetter(func(c *serverConfig) *string { return &c.Data })},
 	{"raft_dir", pathSetter(func(c *serverConfig) *string { return &c.RaftDir })},
@@ -146,7 +146,7 @@ var listKeys = []string{"founders", "join", "attributes", "allowed_buckets", "br
 func stringSetter(field func(*serverConfig) *string) func(*serverConfig, string) error {
 	return func(c *serverConfig, s string) error {
 		if s == "" {
-			return fmt.Errorf("it is empty: leave the key out for the default")
+			return fmt.Errorf("the value is empty: omit the key to use the default")
 		}
 		*field(c) = s
 		return nil
@@ -167,7 +167,7 @@ func intSetter(field func(*serverConfig) *int) func(*serverConfig, string) error
 	return func(c *serverConfig, s string) error {
 		n, err := values.Count[int](s)
 		if err != nil || n < 1 {
-			return fmt.Errorf("want a whole number from 1 on")
+			return fmt.Errorf("want a positive integer")
 		}
 		*field(c) = n
 		return nil
@@ -177,7 +177,7 @@ func intSetter(field func(*serverConfig) *int) func(*serverConfig, string) error
 func listSetter(field func(*serverConfig) *[]string) func(*serverConfig, string) error {
 	return func(c *serverConfig, s string) error {
 		for word := range strings.SplitSeq(s, ",") {
-			if word = strings.TrimSpace(word); word != "" { // people leave a comma at the end
+			if word = strings.TrimSpace(word); word != "" { // allow a trailing comma
 				*field(c) = append(*field(c), word)
 			}
 		}
@@ -197,7 +197,7 @@ func parseAttributes(pairs []string) (map[string]string, error) {
 			return nil, fmt.Errorf("attribute %q: want name=value", p)
 		}
 		if _, twice := out[name]; twice {
-			return nil, fmt.Errorf("attribute %s stands there twice", name)
+			return nil, fmt.Errorf("attribute %s is given twice", name)
 		}
 		out[name] = value
 	}
@@ -218,8 +218,8 @@ func boolSetter(field func(*serverConfig) *bool) func(*serverConfig, string) err
 	}
 }
 
-// errZero: the broker takes 0 as "not set", and a person who writes 0 hardly means the default.
-var errZero = fmt.Errorf("0 is not a value: leave the key out for the default")
+// errZero rejects 0, which the broker would silently treat as unset.
+var errZero = fmt.Errorf("0 is not allowed: omit the key to use the default")
 
 func durationSetter(field func(*serverConfig) *time.Duration) func(*serverConfig, string) error {
 	return func(c *serverConfig, s string) error {
@@ -249,11 +249,10 @@ func sizeSetter(set func(*serverConfig, uint64)) func(*serverConfig, string) err
 	}
 }
 
-// loadConfig reads a YAML file ("" for none) and, over it, the environment: MALACHI_<KEY>. It reports every fault at once as faults in
-// an exit.UsageError: keys that do not exist with the nearest that does, values that do not parse, and what broker.Config.Validate finds.
+// loadConfig reads an optional YAML file and applies MALACHI_<KEY> overrides. It reports all unknown keys and invalid values together, as exit.Faults in an exit.UsageError.
 func loadConfig(path string, environ []string) (serverConfig, error) {
 	cfg := serverConfig{Config: broker.Config{EagerHeads: true}, environ: map[string]string{}, otel: map[string]string{}}
-	k := koanf.New("\x00") // no key has it: keys are flat
+	k := koanf.New("\x00") // keys are flat, so use a delimiter that none contains
 	if path != "" {
 		if err := checkFile(path); err != nil {
 			return cfg, err
@@ -281,7 +280,7 @@ func loadConfig(path string, environ []string) (serverConfig, error) {
 		}
 		if value == nil {
 			if k.Exists(s.key) {
-				bad.Add("%s: it has no value: leave the key out for the default", source)
+				bad.Add("%s: the value is missing: omit the key to use the default", source)
 			}
 			continue
 		}
@@ -313,13 +312,13 @@ func loadConfig(path string, environ []string) (serverConfig, error) {
 	return cfg, nil
 }
 
-// ReadConfig is the configuration of a server with this file and this environment.
+// ReadConfig returns the broker configuration from a file and the environment.
 func ReadConfig(path string) (broker.Config, error) {
 	cfg, err := loadConfig(path, os.Environ())
 	return cfg.Config, err
 }
 
-// Settings are the keys that this file and this environment set.
+// Settings returns the keys that a file and the environment set explicitly.
 func Settings(path string) ([]Setting, error) {
 	cfg, err := loadConfig(path, os.Environ())
 	return cfg.given, err
@@ -340,17 +339,15 @@ func checkFile(path string) error {
 	case !st.Mode().IsRegular():
 		return exit.Usage("configuration %s: it is not a file", path)
 	case st.Size() > maxConfig:
-		return exit.Usage("configuration %s: %d bytes; at most %d are read", path, st.Size(), maxConfig)
+		return exit.Usage("configuration %s: %d bytes exceeds the limit of %d", path, st.Size(), maxConfig)
 	}
 	return nil
 }
 
-// foreignEnv are variables with our prefix that are not ours: those of other parts of Malachi, and those that Kubernetes and Docker set
-// for services whose name begins with "malachi".
+// foreignEnv matches MALACHI_ variables that are not broker settings: those of the CLI and tests, and those that Kubernetes and Docker set for a service named malachi.
 var foreignEnv = regexp.MustCompile(`^(SERVER|PROFILE|MUTATE|(.*_)?(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT(_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?))$`)
 
-// readEnv gives the keys that the environment sets. A variable with our prefix that is no key is a fault: a typing error must not start
-// a broker with the default.
+// readEnv returns the settings in the environment. Unknown MALACHI_ variables are errors, so that a typo does not silently select the default.
 func readEnv(environ []string, names []string, bad *exit.Faults) (map[string]any, error) {
 	m, err := env.Provider("", env.Opt{Prefix: envPrefix, EnvironFunc: func() []string { return environ }, TransformFunc: func(k, v string) (string, any) {
 		word := strings.TrimPrefix(k, envPrefix)
@@ -363,7 +360,7 @@ func readEnv(environ []string, names []string, bad *exit.Faults) (map[string]any
 			for i, n := range names {
 				upper[i] = envPrefix + strings.ToUpper(n)
 			}
-			bad.Add("%s: no key has this variable%s", k, flags.DidYouMean(k, upper, "unset it"))
+			bad.Add("%s: no such setting%s", k, flags.DidYouMean(k, upper, "unset it"))
 		}
 		return "", nil
 	}}).Read()
@@ -373,7 +370,7 @@ func readEnv(environ []string, names []string, bad *exit.Faults) (map[string]any
 	return m, nil
 }
 
-// flattenValue is a value as the text that a person wrote, a list with commas between; false for maps.
+// flattenValue converts a string or list to comma-separated text. It returns false for other values.
 func flattenValue(v any) (string, bool) {
 	switch v := v.(type) {
 	case string:

@@ -15,12 +15,12 @@ import (
 	"golang.org/x/text/transform"
 )
 
-// yamlText reads YAML as people save it, and gives each value as it is written: 010 is not eight, and 1.10 not 1.1. It is a koanf.Parser.
+// yamlText is a koanf.Parser that keeps scalars as written, so that 010 is not 8 and 1.10 is not 1.1.
 type yamlText struct{}
 
 var _ koanf.Parser = yamlText{}
 
-// Marshal is not needed.
+// Marshal is not supported.
 func (yamlText) Marshal(map[string]any) ([]byte, error) { return nil, errors.ErrUnsupported }
 
 // Unmarshal reads one document of keys and values.
@@ -42,7 +42,7 @@ func (yamlText) Unmarshal(b []byte) (map[string]any, error) {
 		return nil, err
 	}
 	if top := first.Content[0]; top.Kind != yaml.MappingNode && top.Tag != "!!null" {
-		return nil, fmt.Errorf("line %d: want a key, a colon, a blank and a value, such as data: /var/lib/malachi", top.Line)
+		return nil, fmt.Errorf("line %d: want key: value, such as data: /var/lib/malachi", top.Line)
 	}
 	nodes := map[string]yaml.Node{}
 	if err := first.Decode(&nodes); err != nil {
@@ -60,7 +60,7 @@ func (yamlText) Unmarshal(b []byte) (map[string]any, error) {
 	return out, nil
 }
 
-// mapToPairList makes the list [zone=a] of the keys and values of a map.
+// mapToPairList converts the content of a mapping such as {zone: a} to [zone=a].
 func mapToPairList(words []*yaml.Node) yaml.Node {
 	list := yaml.Node{Kind: yaml.SequenceNode}
 	for i := 0; i+1 < len(words); i += 2 {
@@ -69,7 +69,7 @@ func mapToPairList(words []*yaml.Node) yaml.Node {
 	return list
 }
 
-// normalizeText is the file in UTF-8, with blanks where YAML does not take what looks like them.
+// normalizeText converts the file to UTF-8, and replaces tabs and no-break spaces with spaces.
 func normalizeText(b []byte) ([]byte, error) {
 	b, _, err := transform.Bytes(unicode.BOMOverride(transform.Nop), b)
 	if err != nil {
@@ -83,7 +83,7 @@ func normalizeText(b []byte) ([]byte, error) {
 	return []byte(strings.NewReplacer("\t", "  ", "\u00a0", " ", "\u202f", " ").Replace(string(b))), nil
 }
 
-// literalValue is a value as text, a list of such, nil, or a map.
+// literalValue returns a node as its source text, a list of such values, nil, or a map.
 func literalValue(n *yaml.Node) (any, error) {
 	if n.Kind == yaml.AliasNode {
 		n = n.Alias
@@ -111,10 +111,10 @@ func literalValue(n *yaml.Node) (any, error) {
 	return v, err
 }
 
-// quotes are those that people type, or that text programs make of them.
+// quotes lists plain and typographic quotation marks.
 var quotes = []string{`""`, `''`, "“”", "„“", "‘’", "«»"}
 
-// trimQuotes is a value without blanks and quotes around it. Variables from a file of Docker's keep theirs.
+// trimQuotes removes surrounding spaces and quotes, which Docker's env files preserve.
 func trimQuotes(s string) string {
 	s = strings.TrimSpace(s)
 	for _, pair := range quotes {

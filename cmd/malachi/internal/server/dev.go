@@ -31,21 +31,27 @@ type devFlags struct {
 	hosts                                       []string
 }
 
-// devNodesDir holds the folders of the nodes: a single broker's data folder must not be touched by a cluster.
+// devNodesDir is the default directory with --nodes, separate from that of a single broker.
 const devNodesDir = "malachi-nodes"
 
 func newDev(std terminal.Streams, version string) *cobra.Command {
 	f := devFlags{version: version}
 	cmd := &cobra.Command{
 		Use:   "dev",
-		Short: "Run one broker with everything embedded, for development",
-		Long: "Run one broker with everything embedded, on loopback. Records are as durable as in production: only the sizes are small\n" +
-			"(replication factor 1, 4 metadata shards). Ctrl-C stops it.\n\n" +
-			"With --nodes 3 it runs a cluster: three broker processes with a folder each, replication factor 3. Node i takes the ports of the first\n" +
-			"one plus 100(i-1). One that is killed starts again with the command that was printed for it, and ends with the others.\n\n" +
-			"Ports that are not given follow the API's: with --api :5000 operations are on 5001, and the nodes of a cluster use 5002 to 5004 too.",
-		Example: "  malachi dev\n  malachi dev --nodes 3\n  malachi dev --data /tmp/malachi --api :0 --ops :0 --ready-file /tmp/malachi.json",
-		Args:    flags.NoArgs,
+		Short: "Run a local broker or cluster for development",
+		Long: `Run a broker on loopback, with replication factor 1, 4 metadata shards, and a
+directory as its bucket. Writes are fsynced as in production. Ctrl-C stops it.
+
+--nodes 3 runs three broker processes with replication factor 3. Each node's
+ports are 100 above the previous node's. To restart a killed node, use the
+command printed at startup.
+
+Other ports follow the API port: with --api :5000, the operations port is 5001,
+and a cluster also uses 5002 to 5004.`,
+		Example: `  malachi dev
+  malachi dev --nodes 3
+  malachi dev --data /tmp/malachi --api :0 --ready-file /tmp/malachi.json`,
+		Args: flags.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if f.nodes != 1 && !cmd.Flags().Changed("data") {
 				f.data = devNodesDir
@@ -54,18 +60,18 @@ func newDev(std terminal.Streams, version string) *cobra.Command {
 		},
 	}
 	fl := cmd.Flags()
-	fl.Var(flags.Path(&f.data, "malachi-data"), "data", "data folder; made if missing; with --nodes the default is "+devNodesDir)
-	fl.StringVar(&f.api, "api", "127.0.0.1:4040", "address of the public API; port 0 takes a free one")
-	fl.StringVar(&f.ops, "ops", "", "address of the operations port (default: the port after the API's); port 0 takes a free one")
-	fl.Var(flags.Path(&f.readyFile, ""), "ready-file", "write where the broker listens to this `FILE` once it serves")
-	fl.StringVar(&f.bucket, "bucket", "", "`URL` of the bucket that closed segments go to (default: the folder \"bucket\" in --data); none: they stay local")
-	fl.StringSliceVar(&f.hosts, "allowed-hosts", nil, "names, beside localhost, that requests may be for, such as that of a tunnel or proxy")
+	fl.Var(flags.Path(&f.data, "malachi-data"), "data", "data directory, created if missing; --nodes changes the default to "+devNodesDir)
+	fl.StringVar(&f.api, "api", "127.0.0.1:4040", "API address; port 0 picks a free port")
+	fl.StringVar(&f.ops, "ops", "", "operations address (default: the API port plus 1)")
+	fl.Var(flags.Path(&f.readyFile, ""), "ready-file", "write the broker's addresses to this `FILE` when it is ready")
+	fl.StringVar(&f.bucket, "bucket", "", "bucket `URL` for tiered storage, or none (default: \"bucket\" in --data)")
+	fl.StringSliceVar(&f.hosts, "allowed-hosts", nil, "host names to accept in addition to localhost, such as a proxy's")
 	fl.Var(flags.Count(&f.nodes, 1), "nodes", "broker processes to run: 1, or 3 to 9 for a cluster")
 	fl.StringVar(&f.logLevel, "log-level", "info", "debug, info, warn or error")
 	return cmd
 }
 
-// offsetPort is the address some ports after another; after a free port (0) comes a free port.
+// offsetPort adds by to the port of addr. Port 0 stays 0.
 func offsetPort(addr string, by int) (string, error) {
 	host, port, err := net.SplitHostPort(defaultToLoopback(addr))
 	n, perr := strconv.Atoi(port)
@@ -78,7 +84,7 @@ func offsetPort(addr string, by int) (string, error) {
 	return net.JoinHostPort(host, strconv.Itoa(n+by)), nil
 }
 
-// defaultToLoopback fills in the host of ":port": dev never listens beyond this machine.
+// defaultToLoopback completes ":port" with 127.0.0.1.
 func defaultToLoopback(addr string) string {
 	if strings.HasPrefix(addr, ":") {
 		return "127.0.0.1" + addr
@@ -92,7 +98,7 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 		return err
 	}
 	if f.data == "" {
-		return exit.Usage("--data is empty: name a folder")
+		return exit.Usage("--data is empty: name a directory")
 	}
 	if f.ops == "" {
 		if f.ops, err = offsetPort(f.api, 1); err != nil {
@@ -121,10 +127,10 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 	}.run(ctx, std)
 }
 
-// noBucket switches the object tier off.
+// noBucket is the value of --bucket that disables tiered storage.
 const noBucket = "none"
 
-// bucketURL is the bucket of --bucket, or a folder beside the data.
+// bucketURL returns the URL from --bucket, by default a subdirectory of the data directory.
 func (f devFlags) bucketURL() string {
 	switch f.bucket {
 	case noBucket:
@@ -135,7 +141,7 @@ func (f devFlags) bucketURL() string {
 	return f.bucket
 }
 
-// restartCommand starts this broker again, from any folder, on the same data and ports.
+// restartCommand returns a shell command that restarts the broker with the same data and ports.
 func (f devFlags) restartCommand(b *broker.Broker) string {
 	words := []string{files.Program(), "dev", "--data", files.Absolute(f.data), "--api", b.APIAddr(), "--ops", b.OpsAddr()}
 	if f.bucket != "" {
@@ -153,7 +159,7 @@ func (f devFlags) restartCommand(b *broker.Broker) string {
 	return terminal.Quote(words...)
 }
 
-// shellCommandName is how a person calls this program: by its name if that finds it, else by its path.
+// shellCommandName returns "malachi" if the PATH resolves that to this executable, and otherwise its path.
 func shellCommandName() string {
 	path := files.Program()
 	found, err := exec.LookPath("malachi")
@@ -168,10 +174,10 @@ func shellCommandName() string {
 	return terminal.Quote(path)
 }
 
-// namedTopics is how many topics a greeting names.
+// namedTopics limits the topics listed in the greeting.
 const namedTopics = 5
 
-// printGreeting prints commands that work when pasted into a shell of this machine.
+// printGreeting prints example commands that can be pasted into a shell.
 func (f devFlags) printGreeting(b *broker.Broker, std terminal.Streams) {
 	api, ops := "http://"+b.APIAddr(), "http://"+b.OpsAddr()
 	m := shellCommandName()
@@ -203,5 +209,5 @@ func (f devFlags) printGreeting(b *broker.Broker, std terminal.Streams) {
 	for _, line := range lines {
 		terminal.Say(std.Err, "%s", strings.TrimRight("  "+line, " "))
 	}
-	terminal.Say(std.Err, "\nOperations: %s/ (for people) %s/readyz %s/metrics. Stop with Ctrl-C.", ops, ops, ops)
+	terminal.Say(std.Err, "\nOperations: %s/ (status page)  %s/readyz  %s/metrics. Stop with Ctrl-C.", ops, ops, ops)
 }

@@ -14,13 +14,11 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// devLock is held by a running `malachi dev --nodes`. Nodes that were started again by hand wait for it: when it is free, that command has ended, in
-// whatever way, and they drain too. While they run they hold it together.
+// devLock ties manually restarted nodes to `malachi dev --nodes`, which holds it exclusively. The nodes wait for a shared lock, shut down when they get it, and hold it until they exit.
 type devLock struct{ file *os.File }
 
 func devLockPath(folder string) string { return filepath.Join(files.Absolute(folder), "DEV") }
 
-// errHeld: another process holds the lock.
 var errHeld = errors.New("held by another process")
 
 func openDevLock(path string) (*devLock, error) {
@@ -31,7 +29,7 @@ func openDevLock(path string) (*devLock, error) {
 	return &devLock{f}, nil
 }
 
-// flock locks the file with syscall.LOCK_EX or LOCK_SH; with LOCK_NB too it is errHeld instead of a wait.
+// flock calls flock(2), retrying on EINTR. With LOCK_NB it returns errHeld instead of blocking.
 func (l *devLock) flock(how int) error {
 	for {
 		err := syscall.Flock(int(l.file.Fd()), how)
@@ -45,52 +43,52 @@ func (l *devLock) flock(how int) error {
 	}
 }
 
-// lockDev makes this process the one that runs the nodes of a folder.
+// lockDev takes the exclusive lock on the directory of a development cluster.
 func lockDev(folder string) (*devLock, error) {
 	l, err := openDevLock(devLockPath(folder))
 	if err != nil {
-		return nil, fmt.Errorf("lock the nodes' folder: %w", err)
+		return nil, fmt.Errorf("lock the nodes' directory: %w", err)
 	}
 	if err := l.flock(syscall.LOCK_EX | syscall.LOCK_NB); err != nil {
-		return nil, errors.Join(fmt.Errorf("%w: nodes run on %s, of another malachi dev or started by hand", storage.ErrDataDirRefused, files.Absolute(folder)), l.file.Close())
+		return nil, errors.Join(fmt.Errorf("%w: nodes are already running in %s", storage.ErrDataDirRefused, files.Absolute(folder)), l.file.Close())
 	}
 	return l, nil
 }
 
-// nodeExitTimeout is how long dev waits for the nodes that were started by hand: longer than a drain takes.
+// nodeExitTimeout is how long dev waits for manually started nodes. It exceeds drain_grace.
 const nodeExitTimeout = 15 * time.Second
 
-// unlock tells the nodes that were started by hand to end.
+// unlock releases the lock, which makes manually started nodes shut down.
 func (l *devLock) unlock() error { return l.flock(syscall.LOCK_UN) }
 
-// awaitOthers returns when no node that was started by hand runs any more.
+// awaitOthers waits until all manually started nodes have exited.
 func (l *devLock) awaitOthers(std terminal.Streams) {
 	ended := make(chan error, 1)
-	go func() { ended <- l.flock(syscall.LOCK_EX) }() // it ends with the process
+	go func() { ended <- l.flock(syscall.LOCK_EX) }() // may block until the process exits
 	select {
 	case err := <-ended:
 		if err != nil {
-			terminal.Say(std.Err, "malachi dev: whether nodes that were started by hand have ended is not known: %v", err)
+			terminal.Say(std.Err, "malachi dev: cannot check whether manually started nodes have exited: %v", err)
 		}
 	case <-time.After(nodeExitTimeout):
-		terminal.Say(std.Err, "malachi dev: a node that was started by hand still runs")
+		terminal.Say(std.Err, "malachi dev: a manually started node is still running")
 	}
 }
 
-// cancelOnUnlock returns a context that also ends when whoever holds the lock does.
+// cancelOnUnlock returns a context that is cancelled when the holder of the lock releases it or exits.
 func cancelOnUnlock(ctx context.Context, path string, std terminal.Streams) (context.Context, error) {
 	l, err := openDevLock(path)
 	if err != nil {
 		return nil, fmt.Errorf("--end-with: %w", err)
 	}
 	if l.flock(syscall.LOCK_SH|syscall.LOCK_NB) == nil {
-		terminal.Say(std.Err, "malachi dev does not run any more: this node runs until Ctrl-C")
+		terminal.Say(std.Err, "malachi dev is no longer running: this node runs until Ctrl-C")
 		return ctx, nil
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	go func() { // it ends with the process: nothing else ends a wait for a lock
+	go func() { // may block until the process exits: flock cannot be cancelled
 		if err := l.flock(syscall.LOCK_SH); err == nil {
-			terminal.Say(std.Err, "malachi dev has ended, and this node with it")
+			terminal.Say(std.Err, "malachi dev has exited: stopping this node")
 		}
 		cancel()
 	}()

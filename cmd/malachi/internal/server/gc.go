@@ -9,15 +9,13 @@ import (
 	"strings"
 )
 
-// heapGrowth is how far a broker's heap may grow beyond what lives, in percent, before the collector runs.
+// heapGrowth is the broker's default GOGC.
 const heapGrowth = 300
 
-// heapLimit is where the collector stops being lazy.
+// heapLimit is the broker's default GOMEMLIMIT.
 const heapLimit = 1 << 30
 
-// tuneGC makes the collector run less often in a broker process. Little lives in its heap, some ten megabytes, but requests and pages
-// are of megabytes: at the default it would run hundreds of times a second under load, and empty the buffer pools each time. GOGC and GOMEMLIMIT in
-// the environment win.
+// tuneGC makes garbage collection less frequent, unless GOGC and GOMEMLIMIT are set. The live heap is only tens of megabytes while requests are megabytes each, so the default would collect hundreds of times per second and empty the buffer pools each time.
 func tuneGC() {
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(heapGrowth)
@@ -27,11 +25,10 @@ func tuneGC() {
 	}
 }
 
-// memoryLimit is heapLimit, or three quarters of what the process may take if that is less: the kernel kills it at the limit, however much of the heap is garbage. root is
-// the file system; a container and a systemd unit find their limits there, by cgroups v2 or v1.
+// memoryLimit returns the lower of heapLimit and three quarters of the cgroup (v1 or v2) memory limit found under root, so that garbage does not cause an OOM kill.
 func memoryLimit(root fs.FS) int64 {
 	own := ""
-	groups, _ := fs.ReadFile(root, "proc/self/cgroup") // without it there are the limits of a container
+	groups, _ := fs.ReadFile(root, "proc/self/cgroup") // on an error, use the container's root cgroup
 	for line := range strings.Lines(string(groups)) {
 		if name, ok := strings.CutPrefix(strings.TrimSpace(line), "0::/"); ok {
 			own = name

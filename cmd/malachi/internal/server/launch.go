@@ -18,24 +18,23 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// readyPollInterval is how often a starting broker is asked whether it serves.
 const readyPollInterval = 5 * time.Millisecond
 
-// launch is one run of a broker.
+// launch runs a broker in this process.
 type launch struct {
 	cfg       broker.Config
 	level     slog.Level
 	readyFile string
-	// restart is the command line that starts this broker again.
+	// restart returns the shell command that restarts the broker.
 	restart func(*broker.Broker) string
-	// greet, if not nil, is called once the broker serves.
+	// greet, if not nil, is called when the broker is ready.
 	greet func(*broker.Broker)
 }
 
-// restartDelay is between two runs of a broker that starts again by itself.
+// restartDelay is the pause before an in-process restart.
 const restartDelay = time.Second
 
-// run serves until ctx ends or the broker fails. One that has to start again does so here, on the addresses that it had.
+// run serves until ctx is cancelled or the broker fails. If the broker requests a restart, run reopens it on the same addresses.
 func (l launch) run(ctx context.Context, std terminal.Streams) error {
 	tuneGC()
 	log := slog.New(slog.NewTextHandler(std.Err, &slog.HandlerOptions{Level: l.level, ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
@@ -46,14 +45,14 @@ func (l launch) run(ctx context.Context, std terminal.Streams) error {
 	}}))
 	for {
 		b, err := l.runOnce(ctx, log)
-		if b != nil && errors.Is(err, broker.ErrRemoved) { // as ordered: nothing that a restart could mend
-			terminal.Say(std.Err, "broker %s was removed from its cluster, as ordered: it has ended. To let this machine join again, empty its data folder %s first.", b.ID(), files.Absolute(l.cfg.Data))
+		if b != nil && errors.Is(err, broker.ErrRemoved) { // exit with 0, so that a service manager does not restart it
+			terminal.Say(std.Err, "broker %s was decommissioned and has stopped. To rejoin, empty its data directory %s first.", b.ID(), files.Absolute(l.cfg.Data))
 			return nil
 		}
 		if !errors.Is(err, broker.ErrRestart) || ctx.Err() != nil {
 			return err
 		}
-		log.Warn("the broker starts again", "because", err)
+		log.Warn("restarting the broker", "because", err)
 		l.cfg = b.SameAddresses(l.cfg)
 		if pause.For(ctx, restartDelay) != nil {
 			return nil
@@ -61,9 +60,9 @@ func (l launch) run(ctx context.Context, std terminal.Streams) error {
 	}
 }
 
-// runOnce is one run.
+// runOnce opens the broker and runs it until it stops.
 func (l launch) runOnce(ctx context.Context, log *slog.Logger) (*broker.Broker, error) {
-	// An old ready file would tell whoever waits for it about a process that is gone.
+	// A stale ready file would describe a dead process.
 	if l.readyFile != "" {
 		if err := os.Remove(l.readyFile); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return nil, fmt.Errorf("remove old ready file: %w", err)
@@ -90,7 +89,7 @@ func (l launch) runOnce(ctx context.Context, log *slog.Logger) (*broker.Broker, 
 	select {
 	case <-ctx.Done():
 		if err := notifySystemd(context.WithoutCancel(ctx), stateStopping); err != nil {
-			log.Warn("the service manager does not know that the broker drains", "error", err)
+			log.Warn("cannot notify the service manager of the shutdown", "error", err)
 		}
 		return b, errors.Join(err, <-done)
 	case failed := <-done:
@@ -98,11 +97,11 @@ func (l launch) runOnce(ctx context.Context, log *slog.Logger) (*broker.Broker, 
 	}
 }
 
-// announceReady waits until the broker serves and tells it, the service manager too. done is left to the caller.
+// announceReady waits until the broker is ready, then writes the ready file and notifies systemd. It leaves any result in done for the caller.
 func (l launch) announceReady(ctx context.Context, b *broker.Broker, done chan error) error {
 	tick := time.NewTicker(readyPollInterval)
 	defer tick.Stop()
-	for err := b.Ready(); err != nil && !errors.Is(err, storage.ErrDiskFull); err = b.Ready() { // with a full disk it serves what there is
+	for err := b.Ready(); err != nil && !errors.Is(err, storage.ErrDiskFull); err = b.Ready() { // a full disk still serves reads
 		select {
 		case <-ctx.Done():
 			return nil
@@ -117,7 +116,7 @@ func (l launch) announceReady(ctx context.Context, b *broker.Broker, done chan e
 			return fmt.Errorf("write ready file: %w", err)
 		}
 	}
-	if err := notifySystemd(ctx, stateReady); err != nil { // it would wait for ever, or end a broker that serves
+	if err := notifySystemd(ctx, stateReady); err != nil { // systemd would wait indefinitely or kill the broker
 		return err
 	}
 	if l.greet != nil {
@@ -126,7 +125,7 @@ func (l launch) announceReady(ctx context.Context, b *broker.Broker, done chan e
 	return nil
 }
 
-// writeReady tells who waits for the ready file.
+// writeReady writes the broker's identity and addresses to the ready file.
 func (l launch) writeReady(b *broker.Broker) error {
 	data, err := filepath.Abs(l.cfg.Data)
 	if err != nil {

@@ -8,13 +8,13 @@ import (
 	"strings"
 )
 
-// What a service manager is told, in the words of sd_notify(3).
+// States in the format of sd_notify(3).
 const (
 	stateReady    = "READY=1\nSTATUS=serves"
 	stateStopping = "STOPPING=1\nSTATUS=drains"
 )
 
-// notifySystemd tells the service manager that has started this process how it is. Without one, as $NOTIFY_SOCKET says, it does nothing.
+// notifySystemd sends state to $NOTIFY_SOCKET, if it is set.
 func notifySystemd(ctx context.Context, state string) error {
 	path := os.Getenv("NOTIFY_SOCKET")
 	if path == "" {
@@ -25,10 +25,10 @@ func notifySystemd(ctx context.Context, state string) error {
 	}
 	conn, err := (&net.Dialer{}).DialContext(ctx, "unixgram", path)
 	if err != nil {
-		return fmt.Errorf("tell the service manager: %w", err)
+		return fmt.Errorf("notify the service manager: %w", err)
 	}
 	if _, err := conn.Write([]byte(state)); err != nil {
-		return fmt.Errorf("tell the service manager: %w", err)
+		return fmt.Errorf("notify the service manager: %w", err)
 	}
 	return conn.Close()
 }

@@ -1,7 +1,6 @@
-// Package server runs brokers: malachi server from a configuration, malachi dev one broker or a whole cluster on this machine.
+// Package server implements the server and dev commands, which run brokers.
 //
-// A run owns the broker's goroutines, and the processes of a development cluster. It returns after the last has ended. What survives a crash is in the brokers'
-// data folders.
+// A command owns the broker's goroutines and any child processes, and returns after all have exited.
 package server
 
 import (
@@ -17,7 +16,7 @@ import (
 	"github.com/malachilog/malachi/services/broker"
 )
 
-// Commands are server and dev. The version is that of this build.
+// Commands returns the server and dev commands.
 func Commands(std terminal.Streams, version string) []*cobra.Command {
 	return []*cobra.Command{newServer(std, version), newDev(std, version)}
 }
@@ -30,16 +29,17 @@ func newServer(std terminal.Streams, version string) *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "server",
-		Short: "Run a broker from a configuration",
-		Long: "Run a broker from a YAML file, a commented example of which is deploy/server.example.yaml. An environment variable MALACHI_<KEY>\n" +
-			"wins over the file. A key that does not exist is refused, and all faults are told at once.",
+		Short: "Run a broker",
+		Long: `Run a broker from a YAML file; docs/reference/configuration.md lists the
+settings. An environment variable MALACHI_<KEY> overrides the file. Unknown keys
+are errors.`,
 		Example: "  malachi server --config /etc/malachi/server.yaml\n" +
 			"  MALACHI_DATA=/var/lib/malachi MALACHI_BOOTSTRAP=true malachi server",
 		Args: flags.NoArgs,
 	}
-	cmd.Flags().VarP(flags.Path(&config, ""), "config", "c", "YAML `FILE`; without it only the environment counts")
-	cmd.Flags().Var(flags.Path(&readyFile, ""), "ready-file", "write where the broker listens to this `FILE` once it serves")
-	cmd.Flags().StringVar(&end, "end-with", "", "drain when the process that holds the lock on this `FILE` ends: malachi dev --nodes prints it")
+	cmd.Flags().VarP(flags.Path(&config, ""), "config", "c", "configuration `FILE` (default: use only the environment)")
+	cmd.Flags().Var(flags.Path(&readyFile, ""), "ready-file", "write the broker's addresses to this `FILE` when it is ready")
+	cmd.Flags().StringVar(&end, "end-with", "", "shut down when the lock on this `FILE` is released; used by malachi dev --nodes")
 	cmd.Flags().BoolVar(&check, "check", false, "check the configuration and exit")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if cmd.Flags().Changed("config") && config == "" {
@@ -82,7 +82,7 @@ func newServer(std terminal.Streams, version string) *cobra.Command {
 	return cmd
 }
 
-// serverRestartCommand starts this broker again on the same data and ports, with the variables that it was started with.
+// serverRestartCommand returns a shell command that restarts the broker with the same data, ports and environment.
 func serverRestartCommand(config, readyFile string, b *broker.Broker) string {
 	words := []string{"env"}
 	for _, v := range os.Environ() {

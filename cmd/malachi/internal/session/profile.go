@@ -18,13 +18,13 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 )
 
-// clusterProfile says how to reach a cluster.
+// clusterProfile holds the connection settings of a cluster.
 type clusterProfile struct {
 	Server string `json:"server"`
 	CA     string `json:"tls_ca,omitempty"`
 }
 
-// profiles is a file of a user's own.
+// profiles is the content of the user's profiles file.
 type profiles struct {
 	Current  string                    `json:"current,omitempty"`
 	Profiles map[string]clusterProfile `json:"profiles"`
@@ -38,7 +38,7 @@ func profilesPath() (string, error) {
 	return filepath.Join(folder, "malachi", "profiles.yaml"), nil
 }
 
-// readProfiles gives none where there is no file, or no place for one.
+// readProfiles loads the profiles. A missing file or configuration directory is not an error.
 func readProfiles() (profiles, error) {
 	p := profiles{Profiles: map[string]clusterProfile{}}
 	path, err := profilesPath()
@@ -58,19 +58,19 @@ func readProfiles() (profiles, error) {
 	return p, nil
 }
 
-// find gives a profile by name.
+// find returns the named profile.
 func (p profiles) find(name string) (clusterProfile, error) {
 	if found, ok := p.Profiles[name]; ok {
 		return found, nil
 	}
 	names := slices.Sorted(maps.Keys(p.Profiles))
-	return clusterProfile{}, fmt.Errorf("there is no profile %q%s: %w", name, flags.DidYouMean(name, names, "make it with malachi profile set"), exit.ErrNothingHere)
+	return clusterProfile{}, fmt.Errorf("there is no profile %q%s: %w", name, flags.DidYouMean(name, names, "create it with malachi profile set"), exit.ErrNothingHere)
 }
 
-// NewProfile is malachi profile.
+// NewProfile returns the profile command.
 func NewProfile(std terminal.Streams) *cobra.Command {
 	set := &cobra.Command{
-		Use: "set NAME", Short: "Keep the --server and --tls-ca of this command under a name", Args: flags.OneArg("profile"),
+		Use: "set NAME", Short: "Save --server and --tls-ca as a profile", Args: flags.OneArg("profile"),
 		Example: "  malachi profile set production --server broker1,broker2 --tls-ca ca.pem",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			at := target{cmd.Flags().Lookup("server").Value.String(), cmd.Flags().Lookup("tls-ca").Value.String(), "--server"}
@@ -94,7 +94,7 @@ func NewProfile(std terminal.Streams) *cobra.Command {
 		},
 	}
 	use := &cobra.Command{
-		Use: "use NAME", Short: "Have commands talk to this cluster where nothing else says which", Args: flags.OneArg("profile"),
+		Use: "use NAME", Short: "Select the default profile", Args: flags.OneArg("profile"),
 		RunE: func(_ *cobra.Command, args []string) error {
 			return editProfiles(func(all *profiles) error {
 				_, err := all.find(args[0])
@@ -104,7 +104,7 @@ func NewProfile(std terminal.Streams) *cobra.Command {
 		},
 	}
 	remove := &cobra.Command{
-		Use: "delete NAME", Short: "Forget a profile", Args: flags.OneArg("profile"),
+		Use: "delete NAME", Short: "Delete a profile", Args: flags.OneArg("profile"),
 		RunE: func(_ *cobra.Command, args []string) error {
 			return editProfiles(func(all *profiles) error {
 				_, err := all.find(args[0])
@@ -132,10 +132,10 @@ func NewProfile(std terminal.Streams) *cobra.Command {
 			}
 		})
 	}}
-	return flags.Group("profile", "Name clusters, and choose one for all commands", set, use, list, remove)
+	return flags.Group("profile", "Manage connection profiles", set, use, list, remove)
 }
 
-// editProfiles changes the file, if edit returns no error.
+// editProfiles applies edit to the profiles, and saves them if it succeeds.
 func editProfiles(edit func(*profiles) error) error {
 	all, err := readProfiles()
 	if err == nil {

@@ -1,7 +1,6 @@
-// Package session is how a command reaches its cluster: which brokers the command line, the environment or a profile names, and calls to them that wait for a
-// broker that starts.
+// Package session connects a command to the cluster selected by flags, the environment or a profile. Its calls fail over between brokers, and wait for a broker that is starting.
 //
-// Profiles are a file of the user's own, which is replaced whole: a crash leaves the old one or the new one.
+// The profiles file is replaced atomically.
 package session
 
 import (
@@ -36,15 +35,15 @@ import (
 )
 
 const (
-	// DefaultServer is where a command looks for a broker that nobody has named.
+	// DefaultServer is used if no broker is configured.
 	DefaultServer = values.DefaultServer
 	// CallTimeout bounds one administrative call.
 	CallTimeout = 15 * time.Second
-	// LongCall bounds one that moves data.
+	// LongCall is the timeout of calls that move data.
 	LongCall = 12 * time.Hour
 )
 
-// FlagOrEnv is a flag of every command, else its environment variable, else empty.
+// FlagOrEnv returns the value of a flag if it was set, or else of the environment variable, and the name of the source.
 func FlagOrEnv(cmd *cobra.Command, flag, variable string) (value, source string) {
 	if f := cmd.Flags().Lookup(flag); f != nil && f.Changed {
 		return f.Value.String(), "--" + flag
@@ -52,14 +51,13 @@ func FlagOrEnv(cmd *cobra.Command, flag, variable string) (value, source string)
 	return os.Getenv(variable), variable
 }
 
-// target is where a command finds its cluster.
+// target holds the connection settings of a command.
 type target struct {
 	servers, ca string
-	source      string // who says so
+	source      string // the flag, variable or profile, for error messages
 }
 
-// resolveTarget asks, in this order: --profile, --server, MALACHI_SERVER, MALACHI_PROFILE, the profile in use. --tls-ca counts with each of them, MALACHI_TLS_CA with
-// none that a profile gives.
+// resolveTarget uses the first of --profile, --server, MALACHI_SERVER, MALACHI_PROFILE and the current profile. --tls-ca always applies; MALACHI_TLS_CA does not apply to profiles.
 func resolveTarget(cmd *cobra.Command) (target, error) {
 	flag := func(name string) string {
 		value, _ := FlagOrEnv(cmd, name, "")
@@ -86,7 +84,7 @@ func resolveTarget(cmd *cobra.Command) (target, error) {
 	return target{cmp.Or(flag("server"), p.Server), cmp.Or(flag("tls-ca"), p.CA), "profile " + name}, nil
 }
 
-// urls are the base URLs of the brokers that a command may talk to.
+// urls returns the distinct base URLs of the brokers.
 func (at target) urls() ([]string, error) {
 	scheme, list, source := "http", at.servers, at.source
 	if at.ca != "" {
@@ -105,10 +103,10 @@ func (at target) urls() ([]string, error) {
 	return servers, nil
 }
 
-// CAVariable is also the server's for its authorities: in a broker's own environment its commands find it without being told.
+// CAVariable names the CA file. The broker reads the same variable, so commands in its environment need no flag.
 const CAVariable = "MALACHI_TLS_CA"
 
-// tlsConfig is how https:// servers are called; nil: with the authorities that this machine knows.
+// tlsConfig returns the client TLS configuration, or nil to use the system's CAs.
 func (at target) tlsConfig() (*tls.Config, error) {
 	if at.ca == "" {
 		return nil, nil
@@ -120,7 +118,7 @@ func (at target) tlsConfig() (*tls.Config, error) {
 	return &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: roots}, nil
 }
 
-// ParseServer takes what values.Server reads; source says where it stands.
+// ParseServer wraps values.Server, and names source in the usage error.
 func ParseServer(source, s, scheme string) (string, error) {
 	server, err := values.Server(s, scheme)
 	if err != nil {
@@ -134,12 +132,12 @@ type Session struct {
 	*client.Client
 	servers []string
 	secure  *tls.Config
-	Server  string // all of them, for people
-	// Tell is where a wait for a broker is told of; nil: nobody waits.
+	Server  string // all servers, for messages
+	// Tell receives messages about waits and failovers. If it is nil, calls do not wait for a starting broker.
 	Tell io.Writer
 }
 
-// open makes the session; cfg.Servers is filled in. Close it.
+// Open creates a session, and sets cfg.Servers and cfg.TLS from the command line. The caller must close it.
 func Open(cmd *cobra.Command, cfg client.Config) (*Session, error) {
 	at, err := resolveTarget(cmd)
 	if err != nil {
@@ -162,10 +160,10 @@ func Open(cmd *cobra.Command, cfg client.Config) (*Session, error) {
 	return s, nil
 }
 
-// probeTimeout is how long a command looks for a broker that answers, where it was given several.
+// probeTimeout bounds the search for a reachable broker.
 const probeTimeout = time.Second
 
-// sortReachableFirst puts a broker first that answers: a call that has begun with one that hangs cannot be taken elsewhere.
+// sortReachableFirst moves the first broker that responds to the front, because a call to a hung broker cannot safely be retried elsewhere.
 func sortReachableFirst(ctx context.Context, servers []string, secure *tls.Config) []string {
 	if len(servers) < 2 {
 		return servers
@@ -175,7 +173,7 @@ func sortReachableFirst(ctx context.Context, servers []string, secure *tls.Confi
 	transport := &http.Transport{TLSClientConfig: secure.Clone(), DisableKeepAlives: true, Proxy: http.ProxyFromEnvironment}
 	answers := make(chan string, len(servers))
 	for _, server := range servers {
-		go func() { // it ends with ctx
+		go func() { // exits with ctx
 			req, err := http.NewRequestWithContext(ctx, http.MethodGet, server, nil)
 			if err == nil {
 				var res *http.Response
@@ -198,7 +196,7 @@ func sortReachableFirst(ctx context.Context, servers []string, secure *tls.Confi
 	return servers
 }
 
-// GetOpsPage reads a page of a broker's operations port, up to most bytes of it.
+// GetOpsPage reads a size-limited page from a broker's operations port.
 func (s *Session) GetOpsPage(ctx context.Context, address, path string, most int64) (_ []byte, err error) {
 	scheme, _, _ := strings.Cut(s.servers[0], "://")
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, scheme+"://"+address+path, nil)
@@ -212,30 +210,30 @@ func (s *Session) GetOpsPage(ctx context.Context, address, path string, most int
 	}
 	defer func() { err = errors.Join(err, res.Body.Close()) }()
 	text, err := io.ReadAll(io.LimitReader(res.Body, most))
-	if res.StatusCode != http.StatusOK && res.StatusCode != http.StatusServiceUnavailable { // a broker that is not ready says why
+	if res.StatusCode != http.StatusOK && res.StatusCode != http.StatusServiceUnavailable { // a 503 has the reason in its body
 		return nil, fmt.Errorf("%s: %s", res.Status, bytes.TrimSpace(text[:min(len(text), 200)]))
 	}
 	return text, err
 }
 
-// reportServerChange tells of a broker that stopped answering, where another one is asked instead.
+// reportServerChange prints a failover or the return of a broker.
 func (s *Session) reportServerChange(c client.ServerChange) {
-	if s.Tell == nil || c.Err != nil && c.Next == "" { // the command's own words say more
+	if s.Tell == nil || c.Err != nil && c.Next == "" { // without a failover, the command reports the error
 		return
 	}
 	if c.Err == nil {
-		terminal.Say(s.Tell, "malachi: the broker at %s answers again", c.Server)
+		terminal.Say(s.Tell, "malachi: the broker at %s is reachable again", c.Server)
 		return
 	}
-	terminal.Say(s.Tell, "malachi: the broker at %s does not answer, going on with %s (%s)", c.Server, c.Next, summarizeConnectError(c.Err))
+	terminal.Say(s.Tell, "malachi: the broker at %s is not responding, continuing with %s (%s)", c.Server, c.Next, summarizeConnectError(c.Err))
 }
 
-// summarizeConnectError is the cause of a call that got no answer.
+// summarizeConnectError returns a short cause for a call without a response.
 func summarizeConnectError(err error) string {
 	op, ok := errors.AsType[*net.OpError](err)
 	switch {
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF), errors.Is(err, syscall.ECONNRESET), errors.Is(err, syscall.EPIPE):
-		return "the connection broke"
+		return "connection lost"
 	case ok:
 		return op.Err.Error()
 	}
@@ -245,12 +243,12 @@ func summarizeConnectError(err error) string {
 // Method is a method of AdminService, such as malachiv1connect.AdminServiceClient.ListTopics.
 type Method[Req, Resp any] func(malachiv1connect.AdminServiceClient, context.Context, *Req) (*Resp, error)
 
-// Call carries out one administrative call on a session of its own.
+// Call makes one AdminService call in a temporary session.
 func Call[Req, Resp any](cmd *cobra.Command, op string, method Method[Req, Resp], req *Req) (*Resp, error) {
 	return CallFor(cmd, CallTimeout, op, method, req)
 }
 
-// CallFor is Call for one that may take longer.
+// CallFor is Call with a custom timeout.
 func CallFor[Req, Resp any](cmd *cobra.Command, most time.Duration, op string, method Method[Req, Resp], req *Req) (*Resp, error) {
 	s, err := Open(cmd, client.Config{})
 	if err != nil {
@@ -260,7 +258,7 @@ func CallFor[Req, Resp any](cmd *cobra.Command, most time.Duration, op string, m
 	return AskFor(cmd.Context(), s, most, op, method, req)
 }
 
-// Ask carries out one administrative call.
+// Ask makes one AdminService call in an existing session.
 func Ask[Req, Resp any](ctx context.Context, s *Session, op string, method Method[Req, Resp], req *Req) (*Resp, error) {
 	return AskFor(ctx, s, CallTimeout, op, method, req)
 }
@@ -268,7 +266,7 @@ func Ask[Req, Resp any](ctx context.Context, s *Session, op string, method Metho
 // GroupMethod is a method of GroupService.
 type GroupMethod[Req, Resp any] func(malachiv1connect.GroupServiceClient, context.Context, *Req) (*Resp, error)
 
-// CallGroups carries out one call about consumer groups on a session of its own.
+// CallGroups makes one GroupService call in a temporary session.
 func CallGroups[Req, Resp any](cmd *cobra.Command, op string, method GroupMethod[Req, Resp], req *Req) (resp *Resp, err error) {
 	s, err := Open(cmd, client.Config{})
 	if err != nil {
@@ -282,7 +280,7 @@ func CallGroups[Req, Resp any](cmd *cobra.Command, op string, method GroupMethod
 	return resp, err
 }
 
-// AskFor is Ask for a call that may take longer.
+// AskFor is Ask with a custom timeout.
 func AskFor[Req, Resp any](ctx context.Context, s *Session, most time.Duration, op string, method Method[Req, Resp], req *Req) (resp *Resp, err error) {
 	err = s.callWithRetry(ctx, most, op, func(ctx context.Context) (err error) {
 		resp, err = method(s.Admin(), ctx, req)
@@ -291,7 +289,7 @@ func AskFor[Req, Resp any](ctx context.Context, s *Session, most time.Duration, 
 	return resp, err
 }
 
-// callWithRetry carries out a call on one broker after the other. One that starts is waited for: it has done nothing.
+// callWithRetry tries each broker in turn while the call has had no effect, and waits for brokers that are starting.
 func (s *Session) callWithRetry(ctx context.Context, most time.Duration, op string, call func(context.Context) error) error {
 	began, told := time.Now(), false
 	var before error
@@ -300,7 +298,7 @@ func (s *Session) callWithRetry(ctx context.Context, most time.Duration, op stri
 		err := exit.Failed(ctx, s.Server, op, call(bounded))
 		cancel()
 		if isSafeToRetry(err) && isBrokerError(before) && !isBrokerError(err) {
-			err = before // what a broker says tells more than the silence of others
+			err = before // a broker's error is more informative than a connection failure
 		}
 		if before = err; tries < len(s.servers) && isSafeToRetry(err) {
 			continue // with the next broker
@@ -311,32 +309,31 @@ func (s *Session) callWithRetry(ctx context.Context, most time.Duration, op stri
 			told = true
 			terminal.Say(s.Tell, "waiting for the broker at %s: %s", s.Server, exit.Message(err))
 		}
-		_ = pause.For(ctx, startupPollInterval) // the next call tells of an interruption
+		_ = pause.For(ctx, startupPollInterval) // the next call reports a cancellation
 	}
 }
 
-// isBrokerError reports whether a broker gave the error.
+// isBrokerError reports whether err came from a broker.
 func isBrokerError(err error) bool {
 	e, ok := errors.AsType[*client.Error](err)
 	return ok && e.Reason != v1.Reason_REASON_UNSPECIFIED
 }
 
-// isSafeToRetry reports whether a call has certainly done nothing, and another broker may serve it.
+// isSafeToRetry reports whether the call had no effect and may succeed on another broker.
 func isSafeToRetry(err error) bool {
 	e, ok := errors.AsType[*client.Error](err)
 	return ok && !e.OutcomeUnknown && e.Code == connect.CodeUnavailable
 }
 
 const (
-	// startWait is how long commands wait for a broker that says that it starts.
+	// startWait is how long to wait for a broker that reports that it is starting.
 	startWait = 30 * time.Second
-	// dialWait is how long they wait for one of this machine that does not even listen: the line before may have started it.
-	dialWait = time.Second
-	// startupPollInterval is between two questions.
+	// dialWait is how long to wait for a local broker to listen. A script may have just started it.
+	dialWait            = time.Second
 	startupPollInterval = 50 * time.Millisecond
 )
 
-// startupWait is how long a call that failed so is worth repeating, because the broker starts.
+// startupWait returns how long to retry err, or 0 if it does not indicate a starting broker.
 func (s *Session) startupWait(err error) time.Duration {
 	e, ok := errors.AsType[*client.Error](err)
 	if !ok || s.Tell == nil {
@@ -355,13 +352,12 @@ func (s *Session) startupWait(err error) time.Duration {
 	return 0
 }
 
-// Quit closes a session that has nothing under way.
+// Quit closes a session with no records in flight.
 func (s *Session) Quit() {
-	_ = s.Close(context.Background()) // it returns the error of its context, which has none
+	_ = s.Close(context.Background()) // Close only returns the context's error
 }
 
-// Check finds out at once whether the broker answers and has the topic: the client itself would go on trying for minutes. What only
-// the call itself can tell is left to it.
+// Check fails fast if no broker responds or the topic does not exist; the client would retry for minutes. It leaves permission errors to the actual call.
 func (s *Session) Check(ctx context.Context, topic string, patience time.Duration) error {
 	_, err := AskFor(ctx, s, min(patience, CallTimeout), "find topic", malachiv1connect.AdminServiceClient.DescribeTopic, &v1.DescribeTopicRequest{Name: topic})
 	if exit.Code(err) == exit.Denied {
@@ -370,7 +366,7 @@ func (s *Session) Check(ctx context.Context, topic string, patience time.Duratio
 	return err
 }
 
-// CompleteTopic offers the names of topics to the shell. Without a broker there are none.
+// CompleteTopic provides shell completion of topic names.
 func CompleteTopic(cmd *cobra.Command, args []string, word string) ([]cobra.Completion, cobra.ShellCompDirective) {
 	var names []cobra.Completion
 	if len(args) > 0 {
@@ -381,7 +377,7 @@ func CompleteTopic(cmd *cobra.Command, args []string, word string) ([]cobra.Comp
 		return nil, cobra.ShellCompDirectiveError
 	}
 	defer s.Quit()
-	s.Tell = nil // a shell must not hang
+	s.Tell = nil // completion must not wait for a starting broker
 	resp, err := Ask(cmd.Context(), s, "list topics", malachiv1connect.AdminServiceClient.ListTopics, &v1.ListTopicsRequest{Prefix: word})
 	if err != nil {
 		return nil, cobra.ShellCompDirectiveError

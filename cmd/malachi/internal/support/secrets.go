@@ -10,22 +10,22 @@ import (
 
 const removed = "[removed]"
 
-// minSecretLength is what a value of the environment needs to be taken for a secret: shorter ones would take words out.
+// minSecretLength keeps short environment values from redacting ordinary words.
 const minSecretLength = 6
 
-// secretKeyPattern is how what stands behind it is called where it is secret.
+// secretKeyPattern matches the names of keys with secret values.
 const secretKeyPattern = `(?:secret|passw(?:or)?d|passphrase|token|signature|credential|api[_-]?key|account_?key|private_?key|access_?key(?:_?id)?)[a-z_-]*`
 
 var (
 	secretName = regexp.MustCompile(`(?i)SECRET|PASSW|PASSPHRASE|TOKEN|CREDENTIAL|_KEY|APIKEY|_HEADERS`)
-	// patterns find what looks like a secret; the first group stays. They rather take too much.
+	// patterns match likely secrets, and err on the side of redacting. The first capture group is kept.
 	patterns = []*regexp.Regexp{
 		regexp.MustCompile(`(?s)(-----BEGIN [A-Z ]*PRIVATE KEY(?: BLOCK)?-----)(?:.*?-----END [A-Z ]*PRIVATE KEY(?: BLOCK)?-----|[A-Za-z0-9+/=\\\s]*)`),
-		regexp.MustCompile(`\A()[A-Za-z0-9+/=\\\s]*-----END [A-Z ]*PRIVATE KEY(?: BLOCK)?-----`), // of which the beginning was cut off
+		regexp.MustCompile(`\A()[A-Za-z0-9+/=\\\s]*-----END [A-Z ]*PRIVATE KEY(?: BLOCK)?-----`), // a key whose start was truncated
 		regexp.MustCompile(`(://)[^/\s:@"]*:[^\s"]+@`),
 		regexp.MustCompile(`(://)[^/\s@"?#]+@`),
 		regexp.MustCompile(`(?i)((?:authorization|cookie)["']?\s*[:=]\s*["']?(?:(?:bearer|basic)\s+)?)[^\r\n"']+`),
-		regexp.MustCompile(`(?i)(` + secretKeyPattern + `\\"\s*[:=]\s*\\")[^"\\]*`), // JSON in a text of a log
+		regexp.MustCompile(`(?i)(` + secretKeyPattern + `\\"\s*[:=]\s*\\")[^"\\]*`), // escaped JSON in a log line
 		regexp.MustCompile(`(?i)(` + secretKeyPattern + `["']?\s*[:=]\s*")(?:[^"\\]|\\.)*`),
 		regexp.MustCompile(`(?i)(` + secretKeyPattern + `["']?\s*[:=]\s*')[^'\r\n]*`),
 		regexp.MustCompile(`(?i)(` + secretKeyPattern + `["']?\s*(?:[:=]|%3[ad])\s*["']?)[^\s"',;&]+`),
@@ -36,10 +36,10 @@ var (
 	}
 )
 
-// secrets are values that must not leave this machine, the longest first: one may begin as another.
+// secrets lists the values to redact, longest first because one can be a prefix of another.
 type secrets [][]byte
 
-// collectSecrets are the values of the environment's variables whose names say that they are secret, and what stands in them as NAME=VALUE,NAME=VALUE.
+// collectSecrets returns the values of environment variables with secret-like names, and the values of NAME=VALUE lists within them.
 func collectSecrets(environ []string) (out secrets) {
 	for _, pair := range environ {
 		name, value, _ := strings.Cut(pair, "=")
@@ -62,7 +62,7 @@ func collectSecrets(environ []string) (out secrets) {
 	return out
 }
 
-// redact takes out known secrets, and what looks like one.
+// redact removes known and likely secrets from text.
 func (s secrets) redact(text []byte) []byte {
 	for _, secret := range s {
 		text = bytes.ReplaceAll(text, secret, []byte(removed))

@@ -1,4 +1,4 @@
-// Package support collects what somebody needs who is to find out what is wrong with a cluster, without the secrets that stand beside it.
+// Package support implements the debug bundle command, which collects diagnostics and redacts secrets.
 package support
 
 import (
@@ -31,16 +31,16 @@ import (
 )
 
 const (
-	maxPart               = 32 << 20 // of one answer
-	maxLog                = 8 << 20  // the end of a log
+	maxPart               = 32 << 20 // bytes per response
+	maxLog                = 8 << 20  // bytes from the end of a log
 	requestTimeout        = 20 * time.Second
-	maxConcurrentRequests = 12              // parts of brokers that are asked for at a time
-	topicsTimeout         = 2 * time.Minute // for the ranges of all topics: where many do not answer, the rest is left out
+	maxConcurrentRequests = 12
+	topicsTimeout         = 2 * time.Minute // for describing all topics; the rest is skipped
 )
 
-// NewDebug is malachi debug.
+// NewDebug returns the debug command.
 func NewDebug(std terminal.Streams, version string) *cobra.Command {
-	return flags.Group("debug", "Collect what helps to find a fault", newBundle(std, version))
+	return flags.Group("debug", "Collect diagnostics", newBundle(std, version))
 }
 
 func newBundle(std terminal.Streams, version string) *cobra.Command {
@@ -50,15 +50,20 @@ func newBundle(std terminal.Streams, version string) *cobra.Command {
 		to     string
 	)
 	cmd := &cobra.Command{
-		Use: "bundle", Short: "Put the state of a cluster into one file, to send to somebody",
-		Long: "Put the state of a cluster into one .tar.gz file: its status, policies, topics and ranges, and each broker's metrics, readiness and goroutines; with --config\n" +
-			"a broker's settings and where each comes from, with --log the end of its log. There are no records in it, and no secrets: what looks like one is taken out.\n" +
-			"Names of topics, brokers and buckets stay. What could not be had is listed in the file MISSING.",
-		Example: "  malachi debug bundle\n  journalctl -u malachi > broker.log && malachi debug bundle --config /etc/malachi/server.yaml --log broker.log",
-		Args:    flags.NoArgs,
+		Use: "bundle", Short: "Write cluster diagnostics to an archive",
+		Long: `Write a .tar.gz file with the cluster's status, policies, topics and ranges, and
+each broker's metrics, readiness and goroutines.
+
+The bundle contains no records, and likely secrets are redacted. It does contain
+the names of topics, brokers and buckets. The file MISSING lists anything that
+could not be collected.`,
+		Example: `  malachi debug bundle
+  journalctl -u malachi > broker.log
+  malachi debug bundle --config /etc/malachi/server.yaml --log broker.log`,
+		Args: flags.NoArgs,
 	}
-	cmd.Flags().VarP(flags.Path(&config, ""), "config", "c", "a broker's configuration, a YAML `FILE`")
-	cmd.Flags().StringArrayVar(&logs, "log", nil, "a broker's log `FILE`; may be given several times")
+	cmd.Flags().VarP(flags.Path(&config, ""), "config", "c", "include the settings from this configuration `FILE`")
+	cmd.Flags().StringArrayVar(&logs, "log", nil, "include the end of this log `FILE`; may be repeated")
 	cmd.Flags().Var(flags.Path(&to, ""), "to", "the `FILE` to write; - is stdout (default: malachi-TIME.tar.gz)")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if to == "" {
@@ -91,18 +96,18 @@ func newBundle(std terminal.Streams, version string) *cobra.Command {
 			return fmt.Errorf("bundle: %w", err)
 		}
 		if b.clusterError != "" {
-			terminal.Say(std.Err, "malachi: the cluster is not in it: %s", b.clusterError)
+			terminal.Say(std.Err, "malachi: the bundle lacks the cluster's state: %s", b.clusterError)
 		}
 		if to == "-" {
-			to = "what went to stdout"
+			to = "the bundle to stdout"
 		}
-		terminal.Say(std.Err, "%s has what could be had%s. Look through it before you send it.", to, b.describeMissing())
+		terminal.Say(std.Err, "wrote %s%s. Review it before you share it.", to, b.describeMissing())
 		return nil
 	}
 	return cmd
 }
 
-// createOutput makes a new file; "-" is stdout.
+// createOutput creates a new file, or returns stdout for "-".
 func createOutput(name string, stdout io.Writer) (io.WriteCloser, error) {
 	if name != "-" {
 		f, err := os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
@@ -112,17 +117,17 @@ func createOutput(name string, stdout io.Writer) (io.WriteCloser, error) {
 		return f, nil
 	}
 	if terminal.Is(stdout) {
-		return nil, exit.Usage("--to - is for a file or a program: malachi debug bundle --to - > bundle.tar.gz")
+		return nil, exit.Usage("cannot write an archive to a terminal: use malachi debug bundle --to - > bundle.tar.gz")
 	}
 	return nopCloser{stdout}, nil
 }
 
-// nopCloser is a stream that stays open.
+// nopCloser keeps stdout open.
 type nopCloser struct{ io.Writer }
 
 func (nopCloser) Close() error { return nil }
 
-// archive is a bundle in the making.
+// archive writes a bundle.
 type archive struct {
 	file         io.Closer
 	zip          *gzip.Writer
@@ -130,7 +135,7 @@ type archive struct {
 	now          time.Time
 	secrets      secrets
 	missing      []string
-	clusterError string // why the cluster told nothing; empty if it did
+	clusterError string // why the cluster status is missing, if it is
 	err          error
 }
 
@@ -139,7 +144,7 @@ func newArchive(to io.WriteCloser, s secrets) *archive {
 	return &archive{file: to, zip: z, tar: tar.NewWriter(z), now: time.Now().UTC(), secrets: s}
 }
 
-// addFile adds a file without its secrets.
+// addFile redacts text and adds it to the archive.
 func (b *archive) addFile(name string, text []byte) {
 	if b.err != nil {
 		return
@@ -151,7 +156,7 @@ func (b *archive) addFile(name string, text []byte) {
 	}
 }
 
-// addResult adds a file, or notes why there is none.
+// addResult adds a file, or lists it in MISSING if err is set.
 func (b *archive) addResult(name string, text []byte, err error) {
 	if err != nil {
 		b.missing = append(b.missing, fmt.Sprintf("%s: %v", name, err))
@@ -206,13 +211,13 @@ func readTail(path string, most int64) (_ []byte, err error) {
 		return nil, err
 	}
 	text, err := io.ReadAll(io.NewSectionReader(f, max(0, st.Size()-most), most))
-	if st.Size() > most { // half a line would hide what is secret in it
+	if st.Size() > most { // a partial line could defeat redaction
 		_, text, _ = bytes.Cut(text, []byte("\n"))
 	}
 	return text, err
 }
 
-// addCluster adds what the brokers tell; if none answers, what the operations port of the configuration does.
+// addCluster adds the cluster's state. If the API is unreachable, it falls back to the operations port in config.
 func (b *archive) addCluster(ctx context.Context, s *session.Session, config string) {
 	read := func(address, path string) ([]byte, error) {
 		ctx, cancel := context.WithTimeout(ctx, requestTimeout)
@@ -238,7 +243,7 @@ func (b *archive) addCluster(ctx context.Context, s *session.Session, config str
 	b.addBrokers(addresses, read)
 }
 
-// addBrokers adds what brokers tell on their operations ports, all side by side: where one part hangs, another may tell why.
+// addBrokers fetches the brokers' operations pages concurrently, so that a hung page does not block one that explains it.
 func (b *archive) addBrokers(addresses map[string]string, read func(address, path string) ([]byte, error)) {
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentRequests)
@@ -264,7 +269,7 @@ func (b *archive) addTopics(ctx context.Context, s *session.Session) {
 		got := addResponse(ctx, b, s, fmt.Sprintf("topics-%d.json", page), malachiv1connect.AdminServiceClient.ListTopics, req)
 		for _, t := range got.GetTopics() {
 			if time.Since(began) > topicsTimeout {
-				b.addResult("ranges/"+t.GetName()+".json and all after it", nil, fmt.Errorf("not asked for: those before it took more than %v", topicsTimeout))
+				b.addResult("ranges/"+t.GetName()+".json and all after it", nil, fmt.Errorf("skipped: earlier topics took more than %v", topicsTimeout))
 				return
 			}
 			addResponse(ctx, b, s, "ranges/"+t.GetName()+".json", malachiv1connect.AdminServiceClient.DescribeTopic, &v1.DescribeTopicRequest{Name: t.GetName()})
@@ -276,7 +281,7 @@ func (b *archive) addTopics(ctx context.Context, s *session.Session) {
 	}
 }
 
-// addResponse adds the answer to one call, and returns it; nil if there was none.
+// addResponse makes an API call and adds its response. It returns the response, or nil on failure.
 func addResponse[Req any, Resp any, M interface {
 	*Resp
 	proto.Message

@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// OnUnread calls f when the reader of w, a pipe, has closed it: a program that has nothing to write does not learn it otherwise. For anything else than a pipe f is never called.
+// OnUnread calls f when the read end of the pipe w is closed, which an idle writer would not otherwise notice. It does nothing if w is not a pipe.
 func OnUnread(w io.Writer, f func()) {
 	file, ok := w.(*os.File)
 	if !ok {
@@ -18,7 +18,7 @@ func OnUnread(w io.Writer, f func()) {
 		return
 	}
 	go func() {
-		ask := []unix.PollFd{{Fd: int32(file.Fd())}} // no event is asked for: only errors wake it
+		ask := []unix.PollFd{{Fd: int32(file.Fd())}} // with no events, only errors wake the poll
 		for {
 			_, err := unix.Poll(ask, -1)
 			switch {

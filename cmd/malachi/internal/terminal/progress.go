@@ -9,13 +9,13 @@ import (
 )
 
 const (
-	// progressEvery is how often a terminal is told how far a command is.
+	// progressEvery is the refresh interval of the progress line.
 	progressEvery = 500 * time.Millisecond
-	// ClearLine takes away what progress has written.
+	// ClearLine erases the progress line.
 	ClearLine = "\r\x1b[K"
 )
 
-// ShowProgress tells a terminal how far a command is, until stop is called.
+// ShowProgress displays text periodically until stop is called. It does nothing if w is not a terminal.
 func ShowProgress(w io.Writer, text func() string) (stop func()) {
 	if !Is(w) {
 		return func() {}

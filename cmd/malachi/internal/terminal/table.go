@@ -42,7 +42,7 @@ func ShowJSON(w io.Writer, format string, b []byte) (err error) {
 		if b, err = yaml.JSONToYAML([]byte(escaped)); err == nil {
 			out.Write(b)
 		}
-	} else if err = json.Indent(&out, b, "", "  "); err == nil { // protojson's own spaces differ from run to run
+	} else if err = json.Indent(&out, b, "", "  "); err == nil { // protojson's whitespace is not stable
 		out.WriteByte('\n')
 	}
 	if err != nil {
@@ -67,7 +67,7 @@ func ShowTable(w io.Writer, table func(row func(cells ...any))) error {
 		for i, c := range cells {
 			text[i] = Cell(c)
 		}
-		fmt.Fprintln(tw, strings.TrimRight(strings.Join(text, "\t"), "\t")) // its error comes with Flush
+		fmt.Fprintln(tw, strings.TrimRight(strings.Join(text, "\t"), "\t")) // Flush returns the error
 	})
 	err := tw.Flush()
 	if err == nil {
@@ -79,7 +79,7 @@ func ShowTable(w io.Writer, table func(row func(cells ...any))) error {
 	return nil
 }
 
-// Cell is a value as a table shows it: "-" for what is not there, and nothing that could move a terminal's cursor.
+// Cell formats a table cell. Empty values become "-", and control characters "?".
 func Cell(v any) string {
 	s := ""
 	switch v := v.(type) {
@@ -116,7 +116,7 @@ func labelText(labels map[string]string) string {
 	return strings.Join(parts, ",")
 }
 
-// Count is a number of things, for people.
+// Count formats n with a singular or plural noun.
 func Count[N int | int32 | int64 | uint32 | uint64](n N, thing string) string {
 	if n == 1 {
 		return "1 " + thing
@@ -124,13 +124,12 @@ func Count[N int | int32 | int64 | uint32 | uint64](n N, thing string) string {
 	return fmt.Sprintf("%d %ss", n, thing)
 }
 
-// isControl reports whether a character acts on a terminal or on the text around it instead of being seen: control characters, those that change the
-// direction of writing, and other line ends.
+// isControl reports whether r is a control character, a bidirectional control or a Unicode line separator.
 func isControl(r rune) bool {
 	return unicode.IsControl(r) || unicode.Is(unicode.Bidi_Control, r) || r == '\u2028' || r == '\u2029'
 }
 
-// Visible writes out what steers, other than tabs and newlines, and bytes that are no text. JSON stays the same JSON.
+// Visible escapes invalid UTF-8, and control characters other than tab and newline. JSON input keeps its meaning.
 func Visible(b []byte) []byte {
 	if utf8.Valid(b) && !bytes.ContainsFunc(b, isControl) {
 		return b
@@ -151,5 +150,5 @@ func Visible(b []byte) []byte {
 	return out
 }
 
-// Size is a number of bytes for people, rounded.
+// Size formats a rounded byte count.
 func Size(n uint64) string { return values.RoughSize(n) }

@@ -1,7 +1,6 @@
-// Package terminal writes what people read: lines, tables, progress, and words that they can paste into a shell. What comes from records or from others is shown
-// so that it cannot steer a terminal.
+// Package terminal formats messages, tables, progress and shell commands. It escapes control characters in untrusted text.
 //
-// ShowProgress has a goroutine, which its stop function ends. Nothing else here has one, or a lock.
+// Only ShowProgress and OnUnread start goroutines.
 package terminal
 
 import (
@@ -18,13 +17,13 @@ type Streams struct {
 	Out, Err io.Writer
 }
 
-// Is reports whether a stream is a person's terminal.
+// Is reports whether a stream is a terminal.
 func Is(stream any) bool {
 	f, ok := stream.(*os.File)
 	return ok && isatty.IsTerminal(f.Fd())
 }
 
-// Say writes one line for people. That it can't be written is no reason to fail: the exit code says the same.
+// Say prints a line. It ignores write errors, because the exit code also reports the outcome.
 func Say(w io.Writer, format string, args ...any) {
 	_, _ = fmt.Fprintf(w, format+"\n", args...)
 }

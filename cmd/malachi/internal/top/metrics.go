@@ -11,17 +11,17 @@ import (
 	"github.com/prometheus/common/model"
 )
 
-// metric is one value that a broker told.
+// metric is one scraped value.
 type metric struct {
 	name   string
 	labels map[string]string
 	value  float64
 }
 
-// series are metrics by id.
+// series maps series IDs to values.
 type series map[string]metric
 
-// seriesID names a series: labels are names and values by turns.
+// seriesID returns the key of a series. The labels alternate between names and values.
 func seriesID(name string, labels ...string) string {
 	pairs := make([]string, 0, len(labels)/2)
 	for i := 0; i+1 < len(labels); i += 2 {

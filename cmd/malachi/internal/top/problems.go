@@ -8,7 +8,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// stateOf is a broker's state. One that fails /readyz is not serving, whatever its disk does.
+// stateOf returns a broker's state, or "not_ready" if its storage is healthy but /readyz fails.
 func (s *sample) stateOf(b *v1.Broker) string {
 	ready, known := s.byBroker[b.GetId()].series[seriesID("malachi_ready_ratio")]
 	if known && ready.value == 0 && b.GetState() == "serving" {

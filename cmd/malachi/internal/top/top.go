@@ -1,5 +1,4 @@
-// Package top shows what a cluster does at the moment: rates of brokers and topics, lag of consumer groups, and what is still to go to buckets. It compares the
-// metrics of all brokers with those of a moment ago.
+// Package top implements the top command. It derives throughput, consumer lag and the upload backlog from successive scrapes of all brokers.
 package top
 
 import (
@@ -25,26 +24,25 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-// clearScreen empties a terminal.
 const clearScreen = "\x1b[H\x1b[2J"
 
-// New is malachi top.
+// New returns the top command.
 func New(std terminal.Streams) *cobra.Command {
 	every, rounds, rows := time.Duration(0), 0, 0
 	cmd := &cobra.Command{
-		Use: "top", Short: "Show what the cluster does at the moment",
-		Long: "Show what the cluster does at the moment: what each broker and the busiest topics get and give, the groups that are furthest behind, and what is still to go\n" +
-			"to buckets. It goes on until Ctrl-C on a terminal, and shows one look elsewhere. It reads the brokers' operations ports.",
+		Use: "top", Short: "Show live throughput and consumer lag",
+		Long: `Show the throughput of brokers and topics, consumer lag, and the upload backlog.
+The command needs access to the brokers' operations ports.`,
 		Example: "  malachi top\n  malachi top -n 1 -o json",
 		Args:    flags.NoArgs,
 	}
-	cmd.Flags().Var(flags.Duration(&every, 2*time.Second), "every", "time between two looks")
-	cmd.Flags().VarP(flags.Count(&rounds, 0), "looks", "n", "how many looks (default: until Ctrl-C on a terminal, else 1)")
-	cmd.Flags().Var(flags.Count(&rows, 15), "rows", "topics and groups to show at most")
+	cmd.Flags().Var(flags.Duration(&every, 2*time.Second), "interval", "time between samples")
+	cmd.Flags().VarP(flags.Count(&rounds, 0), "count", "n", "number of samples (default: until Ctrl-C on a terminal, otherwise 1)")
+	cmd.Flags().Var(flags.Count(&rows, 15), "rows", "maximum number of topics and groups to show")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if every < 100*time.Millisecond {
-			return exit.Usage("--every %v: want at least 100ms", every)
+			return exit.Usage("--interval %v: want at least 100ms", every)
 		}
 		s, err := session.Open(cmd, client.Config{})
 		if err != nil {
@@ -81,7 +79,7 @@ func New(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-// Flow is what goes in or out in a second.
+// Flow is a throughput per second.
 type Flow struct {
 	Records float64 `json:"recordsPerSecond"`
 	Bytes   float64 `json:"bytesPerSecond"`
@@ -94,19 +92,19 @@ func (f Flow) String() string {
 	return fmt.Sprintf("%.0f/s %s/s", f.Records, terminal.Size(uint64(f.Bytes)))
 }
 
-// View is one look.
+// View is the output for one sample.
 type View struct {
 	Brokers []Broker `json:"brokers"`
 	Topics  []Topic  `json:"topics"`
 	Groups  []Group  `json:"groups"`
-	// ToBucketBytes are closed and not in their bucket yet; the oldest acknowledged byte of which that is true is so old.
+	// ToBucketBytes and ToBucketSeconds are the size and age of the upload backlog.
 	ToBucketBytes   float64 `json:"toBucketBytes"`
 	ToBucketSeconds float64 `json:"toBucketSeconds"`
 	// Problems say what is wrong with the cluster, and which figures are therefore incomplete.
 	Problems []string `json:"problems,omitempty"`
 }
 
-// Broker is one that is on record; Missing says why it has no figures.
+// Broker holds a broker's figures, or in Missing the reason why there are none.
 type Broker struct {
 	ID        string  `json:"id"`
 	State     string  `json:"state"`
@@ -117,14 +115,14 @@ type Broker struct {
 	Missing   string  `json:"missing,omitempty"`
 }
 
-// Topic is one that something is written to or read from.
+// Topic holds the throughput of an active topic.
 type Topic struct {
 	Name    string `json:"name"`
 	Written Flow   `json:"written"`
 	Read    Flow   `json:"read"`
 }
 
-// Group is a consumer group that is behind.
+// Group holds the lag of a consumer group.
 type Group struct {
 	Topic   string  `json:"topic"`
 	Name    string  `json:"name"`
@@ -132,21 +130,20 @@ type Group struct {
 	Seconds float64 `json:"lagSeconds"`
 }
 
-// sample is what all brokers told.
+// sample holds one scrape of all brokers.
 type sample struct {
 	brokers  []*v1.Broker
-	byBroker map[string]scrape // by broker
+	byBroker map[string]scrape
 	missing  map[string]string
 	replicas *v1.Copies
 }
 
-// scrape is what one broker told, and when: one that hangs must not make the rates of the others wrong.
+// scrape holds one broker's metrics. Each has its own timestamp, so that a slow broker does not skew the rates of the others.
 type scrape struct {
 	at time.Time
 	series
 }
 
-// maxConcurrentScrapes is how many brokers are asked at a time, and patience how long each has to answer.
 const (
 	maxConcurrentScrapes = 16
 	scrapeTimeout        = 5 * time.Second
@@ -170,7 +167,7 @@ func takeSample(ctx context.Context, s *session.Session, retries int) (*sample, 
 	return now, nil
 }
 
-// scrapeBrokers reads the metrics of all brokers that are there, side by side.
+// scrapeBrokers reads the metrics of all live brokers concurrently.
 func scrapeBrokers(ctx context.Context, brokers []*v1.Broker, metrics func(context.Context, *v1.Broker) ([]byte, error)) *sample {
 	now := &sample{brokers: brokers, byBroker: map[string]scrape{}, missing: map[string]string{}}
 	var group errgroup.Group
@@ -179,7 +176,7 @@ func scrapeBrokers(ctx context.Context, brokers []*v1.Broker, metrics func(conte
 	for _, b := range brokers {
 		if !b.GetAlive() {
 			mu.Lock()
-			now.missing[b.GetId()] = "it is away"
+			now.missing[b.GetId()] = "offline"
 			mu.Unlock()
 			continue
 		}
@@ -205,7 +202,7 @@ func scrapeBrokers(ctx context.Context, brokers []*v1.Broker, metrics func(conte
 	return now
 }
 
-// ratesSince is what has happened since an earlier look.
+// ratesSince computes the view for the interval since an earlier sample.
 func (s *sample) ratesSince(before *sample, rows int) View {
 	out := View{Problems: s.listProblems()}
 	topics, groups := map[string]*Topic{}, map[[2]string]*Group{}
@@ -214,7 +211,7 @@ func (s *sample) ratesSince(before *sample, rows int) View {
 		seconds := s.byBroker[b.GetId()].at.Sub(before.byBroker[b.GetId()].at).Seconds()
 		rate := func(name string, labels ...string) float64 {
 			key := seriesID(name, labels...)
-			if old, known := was[key]; known && now[key].value >= old.value { // else it has started anew
+			if old, known := was[key]; known && now[key].value >= old.value { // otherwise the broker has restarted
 				return (now[key].value - old.value) / seconds
 			}
 			return 0
@@ -226,7 +223,7 @@ func (s *sample) ratesSince(before *sample, rows int) View {
 			ID: b.GetId(), State: s.stateOf(b), DiskFree: now[seriesID("malachi_disk_free_bytes")].value, Written: flow("malachi_produce", "outcome", "ok"), Read: flow("malachi_fetch"),
 			Primaries: now[seriesID("malachi_segments_serving")].value, Missing: s.missing[b.GetId()],
 		})
-		out.ToBucketBytes = max(out.ToBucketBytes, now[seriesID("malachi_tier_waiting_bytes")].value) // each broker tells of all topics
+		out.ToBucketBytes = max(out.ToBucketBytes, now[seriesID("malachi_tier_waiting_bytes")].value) // each broker reports the cluster's total
 		out.ToBucketSeconds = max(out.ToBucketSeconds, now[seriesID("malachi_tier_oldest_waiting_seconds")].value)
 		for _, m := range now {
 			switch m.name {
@@ -254,7 +251,7 @@ func (s *sample) ratesSince(before *sample, rows int) View {
 
 func (f *Flow) add(g Flow) { f.Records, f.Bytes = f.Records+g.Records, f.Bytes+g.Bytes }
 
-// topByWeight are the first ones by weight; those without any are left out.
+// topByWeight returns up to rows entries with a positive weight, heaviest first.
 func topByWeight[K comparable, V any](of map[K]*V, rows int, weight func(*V) float64) []V {
 	list := slices.DeleteFunc(slices.Collect(maps.Values(of)), func(v *V) bool { return weight(v) <= 0 })
 	slices.SortFunc(list, func(a, b *V) int {
@@ -302,14 +299,14 @@ func printView(std terminal.Streams, format string, live bool, v View) error {
 		}
 		if len(v.Groups) > 0 {
 			row(" ")
-			row("GROUP", "TOPIC", "RECORDS BEHIND", "FOR")
+			row("GROUP", "TOPIC", "LAG", "LAG TIME")
 		}
 		for _, g := range v.Groups {
 			row(g.Name, g.Topic, g.Records, (time.Duration(g.Seconds) * time.Second).String())
 		}
 		if v.ToBucketBytes > 0 {
 			row(" ")
-			row("TO BUCKETS", terminal.Size(uint64(v.ToBucketBytes)), "oldest", (time.Duration(v.ToBucketSeconds) * time.Second).String())
+			row("UPLOAD BACKLOG", terminal.Size(uint64(v.ToBucketBytes)), "oldest", (time.Duration(v.ToBucketSeconds) * time.Second).String())
 		}
 	})
 }
