@@ -51,18 +51,18 @@ func readHistory(ctx context.Context, repo string, patches bool) ([]commit, erro
 	return all, nil
 }
 
-// number is the header that says which record of the whole load this is.
-const number = "n"
+// sequenceHeader is the header that says which record of the whole load this is.
+const sequenceHeader = "n"
 
 func (c commit) record(n int) client.Record {
 	return client.Record{Key: []byte(c.key), Value: []byte(c.text), Headers: []client.Header{
-		{Key: "hash", Value: []byte(c.hash)}, {Key: "date", Value: []byte(c.date)}, {Key: number, Value: strconv.AppendInt(nil, int64(n), 10)},
+		{Key: "hash", Value: []byte(c.hash)}, {Key: "date", Value: []byte(c.date)}, {Key: sequenceHeader, Value: strconv.AppendInt(nil, int64(n), 10)},
 	}}
 }
 
-// load writes records [from, from+count) and returns how many were acknowledged. acked is called for each; before is called before the n-th is
+// produceHistory writes records [from, from+count) and returns how many were acknowledged. acked is called for each; before is called before the n-th is
 // given to the client.
-func load(ctx context.Context, c *client.Client, history []commit, from, count int, acked func(), before func(n int)) (int64, error) {
+func produceHistory(ctx context.Context, c *client.Client, history []commit, from, count int, acked func(), before func(n int)) (int64, error) {
 	var done atomic.Int64
 	var failed atomic.Pointer[error]
 	for n := from; n < from+count; n++ {
@@ -100,8 +100,8 @@ func (r result) String() string {
 	return fmt.Sprintf("%d records of %d keys: all %d acknowledged ones are there, byte for byte and in order", r.read, r.keys, r.total)
 }
 
-// compare reads everything back. Every acknowledged record must be there once, with its bytes, each key in the order it was written.
-func compare(ctx context.Context, c *client.Client, history []commit, total int) (result, error) {
+// verifyTopic reads everything back. Every acknowledged record must be there once, with its bytes, each key in the order it was written.
+func verifyTopic(ctx context.Context, c *client.Client, history []commit, total int) (result, error) {
 	consumer, err := c.Consume(topic, client.ConsumeConfig{From: client.Earliest(), ExitAtEnd: true})
 	if err != nil {
 		return result{}, err
@@ -114,7 +114,7 @@ func compare(ctx context.Context, c *client.Client, history []commit, total int)
 			return result{}, err
 		}
 		r.read++
-		n, err := check(rec, history, total)
+		n, err := verifyRecord(rec, history, total)
 		if err != nil {
 			return result{}, err
 		}
@@ -136,13 +136,13 @@ func compare(ctx context.Context, c *client.Client, history []commit, total int)
 	return r, nil
 }
 
-func check(r client.Record, history []commit, total int) (int, error) {
+func verifyRecord(r client.Record, history []commit, total int) (int, error) {
 	n := -1
 	for _, h := range r.Headers {
-		if h.Key == number {
+		if h.Key == sequenceHeader {
 			var err error
 			if n, err = strconv.Atoi(string(h.Value)); err != nil {
-				return 0, fmt.Errorf("header %s is %q", number, h.Value)
+				return 0, fmt.Errorf("header %s is %q", sequenceHeader, h.Value)
 			}
 		}
 	}

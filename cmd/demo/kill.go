@@ -41,7 +41,7 @@ func killDemo(ctx context.Context, o options) (err error) {
 	if _, err := c.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: topic, InitialRanges: 4}); err != nil {
 		return err
 	}
-	first, err := load(ctx, c, history, 0, len(history), nil, nil)
+	first, err := produceHistory(ctx, c, history, 0, len(history), nil, nil)
 	if err != nil {
 		return fmt.Errorf("first load: %w", err)
 	}
@@ -59,7 +59,7 @@ func killDemo(ctx context.Context, o options) (err error) {
 		close(dead)
 		restarted <- b.start(ctx, dev(strings.TrimPrefix(b.node.API, "http://"), strings.TrimPrefix(b.node.Ops, "http://"))...)
 	}()
-	second, err := load(ctx, c, history, len(history), target, func() {
+	second, err := produceHistory(ctx, c, history, len(history), target, func() {
 		if acked.Add(1) == int64(target/2) {
 			close(half)
 		}
@@ -75,7 +75,7 @@ func killDemo(ctx context.Context, o options) (err error) {
 		return err
 	}
 	fmt.Printf("loaded %d more; the broker was killed when %d of them were acknowledged, and started again: all acknowledged\n", second, target/2)
-	r, err := compare(ctx, c, history, len(history)+target)
+	r, err := verifyTopic(ctx, c, history, len(history)+target)
 	if err != nil {
 		return err
 	}

@@ -50,7 +50,7 @@ func s3Demo(ctx context.Context, o options) error {
 	forServer, stopServer := context.WithCancel(context.WithoutCancel(ctx))
 	server := exec.CommandContext(forServer, o.gateway, "--port", s3Address, "--quiet", "--keep-alive", "--region", "us-east-1", "posix", buckets)
 	server.Env = append(os.Environ(), "ROOT_ACCESS_KEY="+s3Access, "ROOT_SECRET_KEY="+s3Secret)
-	server.Stderr, server.SysProcAttr = os.Stderr, ownGroup()
+	server.Stderr, server.SysProcAttr = os.Stderr, newProcessGroup()
 	if err := server.Start(); err != nil {
 		stopServer()
 		return fmt.Errorf("start the S3 server: %w", err)
@@ -61,18 +61,18 @@ func s3Demo(ctx context.Context, o options) error {
 		close(ended)
 	}()
 	defer func() { stopServer(); <-ended }()
-	if err := answers(ctx, ended); err != nil {
+	if err := awaitS3Server(ctx, ended); err != nil {
 		return err
 	}
 
 	b := &brokerProcess{malachi: o.malachi, ready: filepath.Join(o.data, "ready.json"), prepare: func(cmd *exec.Cmd) {
-		cmd.Env, cmd.Stderr, cmd.SysProcAttr = keys, os.Stderr, ownGroup()
+		cmd.Env, cmd.Stderr, cmd.SysProcAttr = keys, os.Stderr, newProcessGroup()
 		cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
 	}}
 	if err := b.start(ctx, "dev", "--data", filepath.Join(o.data, "broker"), "--bucket", s3URL); err != nil {
 		return err
 	}
-	err = show(ctx, o, b, filepath.Join(buckets, s3Bucket))
+	err = loadAndWatch(ctx, o, b, filepath.Join(buckets, s3Bucket))
 	_ = b.Cmd.Process.Signal(syscall.SIGTERM) // an error says that it has ended
 	<-b.Exited
 	if ctx.Err() != nil {
@@ -81,13 +81,13 @@ func s3Demo(ctx context.Context, o options) error {
 	return err
 }
 
-// ownGroup keeps a terminal's Ctrl-C from the children, which end in their order.
-func ownGroup() *syscall.SysProcAttr {
+// newProcessGroup keeps a terminal's Ctrl-C from the children, which end in their order.
+func newProcessGroup() *syscall.SysProcAttr {
 	return process.Apart(syscall.SIGKILL)
 }
 
-// answers waits until the S3 server does.
-func answers(ctx context.Context, ended <-chan struct{}) error {
+// awaitS3Server waits until the S3 server does.
+func awaitS3Server(ctx context.Context, ended <-chan struct{}) error {
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
 	for {
@@ -109,8 +109,8 @@ func answers(ctx context.Context, ended <-chan struct{}) error {
 	}
 }
 
-// show makes segments small, loads this repository's history once, says how to look at it, and lists what appears in the bucket.
-func show(ctx context.Context, o options, b *brokerProcess, bucket string) (err error) {
+// loadAndWatch makes segments small, loads this repository's history once, says how to look at it, and lists what appears in the bucket.
+func loadAndWatch(ctx context.Context, o options, b *brokerProcess, bucket string) (err error) {
 	cmd := exec.CommandContext(ctx, o.malachi, "--server", b.node.API, "policy", "update", "default", "--segment-max-bytes", "1MiB", "--segment-max-age", "20s")
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("make segments small: %w: %s", err, out)
@@ -125,7 +125,7 @@ func show(ctx context.Context, o options, b *brokerProcess, bucket string) (err 
 	}
 	defer func() { err = errors.Join(err, c.Close(context.WithoutCancel(ctx))) }()
 	if _, err := c.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: topic}); err == nil { // else it is there from an earlier run
-		if _, err := load(ctx, c, history, 0, len(history), nil, nil); err != nil {
+		if _, err := produceHistory(ctx, c, history, 0, len(history), nil, nil); err != nil {
 			return err
 		}
 	}
@@ -142,11 +142,11 @@ Segments are closed at 1 MiB or after 20 seconds, and go to an S3 server on this
 Ctrl-C ends both. Objects as they appear:
 
 `, topic, o.malachi, bucket, s3Access, s3Secret, s3URL, s3Address, s3Bucket)
-	return watch(ctx, bucket)
+	return watchBucket(ctx, bucket)
 }
 
-// watch prints each object that appears in a folder that is a bucket.
-func watch(ctx context.Context, bucket string) error {
+// watchBucket prints each object that appears in a folder that is a bucket.
+func watchBucket(ctx context.Context, bucket string) error {
 	seen := map[string]bool{}
 	tick := time.NewTicker(time.Second)
 	defer tick.Stop()

@@ -38,15 +38,15 @@ func tierDemo(ctx context.Context, o options) (err error) {
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(folder)) }()
 	s := &site{options: o, folder: folder, began: time.Now()}
-	if err := s.open(ctx, "first"); err != nil {
+	if err := s.startBroker(ctx, "first"); err != nil {
 		return err
 	}
 	defer func() { s.broker.Kill() }()
-	total, err := s.fill(ctx, history)
+	total, err := s.loadHistory(ctx, history)
 	if err != nil {
 		return err
 	}
-	if err := s.leaveDisk(ctx); err != nil {
+	if err := s.flushAndEvict(ctx); err != nil {
 		return err
 	}
 
@@ -54,30 +54,30 @@ func tierDemo(ctx context.Context, o options) (err error) {
 	if err := os.RemoveAll(filepath.Join(folder, "first")); err != nil {
 		return err
 	}
-	s.say("killed the broker (kill -9) and deleted its disk: %s of objects are all there is", mib(size(s.bucket())))
-	if err := s.open(ctx, "second"); err != nil {
+	s.logStep("killed the broker (kill -9) and deleted its disk: %s of objects are all there is", mib(dirSize(s.bucket())))
+	if err := s.startBroker(ctx, "second"); err != nil {
 		return err
 	}
-	if err := s.malachi(ctx, os.Stdout, "restore", "--from", "dir:"+s.bucket(), "--yes"); err != nil {
+	if err := s.runCommand(ctx, os.Stdout, "restore", "--from", "dir:"+s.bucket(), "--yes"); err != nil {
 		return err
 	}
-	return s.with(ctx, func(c *client.Client) error {
-		r, err := compare(ctx, c, history, total)
+	return s.withClient(ctx, func(c *client.Client) error {
+		r, err := verifyTopic(ctx, c, history, total)
 		if err == nil {
-			s.say("read back from the new broker %v", r)
+			s.logStep("read back from the new broker %v", r)
 		}
 		return err
 	})
 }
 
-func (s *site) say(format string, args ...any) {
+func (s *site) logStep(format string, args ...any) {
 	fmt.Printf("%5.1f s  %s\n", time.Since(s.began).Seconds(), fmt.Sprintf(format, args...))
 }
 
 func (s *site) bucket() string { return filepath.Join(s.folder, "bucket") }
 
-// open starts a broker on an empty disk of that name.
-func (s *site) open(ctx context.Context, disk string) error {
+// startBroker starts a broker on an empty disk of that name.
+func (s *site) startBroker(ctx context.Context, disk string) error {
 	config := filepath.Join(s.folder, disk+".yaml")
 	text := strings.Join([]string{
 		"data: " + strconv.Quote(filepath.Join(s.folder, disk)), "bucket: " + strconv.Quote("dir:"+s.bucket()), "bootstrap: true", "vnodes: 4", "election_timeout: 200ms",
@@ -91,9 +91,9 @@ func (s *site) open(ctx context.Context, disk string) error {
 	return s.broker.start(ctx, "server", "--config", config)
 }
 
-// malachi runs a command against the broker, and shows it.
-func (s *site) malachi(ctx context.Context, out io.Writer, words ...string) error {
-	s.say("$ malachi %s", strings.Join(words, " "))
+// runCommand runs a command against the broker, and shows it.
+func (s *site) runCommand(ctx context.Context, out io.Writer, words ...string) error {
+	s.logStep("$ malachi %s", strings.Join(words, " "))
 	cmd := exec.CommandContext(ctx, s.options.malachi, append([]string{"--server", s.broker.node.API}, words...)...)
 	cmd.Stdout, cmd.Stderr = out, os.Stderr
 	if err := cmd.Run(); err != nil {
@@ -102,8 +102,8 @@ func (s *site) malachi(ctx context.Context, out io.Writer, words ...string) erro
 	return nil
 }
 
-// with gives fn a client of the broker that runs now.
-func (s *site) with(ctx context.Context, fn func(*client.Client) error) (err error) {
+// withClient gives fn a client of the broker that runs now.
+func (s *site) withClient(ctx context.Context, fn func(*client.Client) error) (err error) {
 	c, err := client.New(client.Config{Servers: []string{s.broker.node.API}, Compression: client.CompressionNone})
 	if err != nil {
 		return err
@@ -112,17 +112,17 @@ func (s *site) with(ctx context.Context, fn func(*client.Client) error) (err err
 	return fn(c)
 }
 
-// fill loads the history often enough, and returns how many records were acknowledged.
-func (s *site) fill(ctx context.Context, history []commit) (total int, err error) {
+// loadHistory loads the history often enough, and returns how many records were acknowledged.
+func (s *site) loadHistory(ctx context.Context, history []commit) (total int, err error) {
 	bytes := 0
 	for ; bytes < s.mib<<20; total++ {
 		bytes += len(history[total%len(history)].text)
 	}
-	err = s.with(ctx, func(c *client.Client) error {
+	err = s.withClient(ctx, func(c *client.Client) error {
 		if _, err := c.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: topic, InitialRanges: 4}); err != nil {
 			return err
 		}
-		acked, err := load(ctx, c, history, 0, total, nil, nil)
+		acked, err := produceHistory(ctx, c, history, 0, total, nil, nil)
 		if err == nil && acked != int64(total) {
 			err = fmt.Errorf("%d of %d records were acknowledged", acked, total)
 		}
@@ -131,29 +131,29 @@ func (s *site) fill(ctx context.Context, history []commit) (total int, err error
 	if err != nil {
 		return 0, fmt.Errorf("load: %w", err)
 	}
-	s.say("loaded the history with its patches: %d records, %s, all acknowledged", total, mib(int64(bytes)))
+	s.logStep("loaded the history with its patches: %d records, %s, all acknowledged", total, mib(int64(bytes)))
 	return total, nil
 }
 
-// leaveDisk brings everything into the bucket and waits until no segment has a local copy.
-func (s *site) leaveDisk(ctx context.Context) error {
-	if err := s.malachi(ctx, os.Stdout, "tiering", "flush", topic); err != nil {
+// flushAndEvict brings everything into the bucket and waits until no segment has a local copy.
+func (s *site) flushAndEvict(ctx context.Context) error {
+	if err := s.runCommand(ctx, os.Stdout, "tiering", "flush", topic); err != nil {
 		return err
 	}
-	if err := s.malachi(ctx, io.Discard, "policy", "update", "default", "--local-retention-max-age", "0s"); err != nil {
+	if err := s.runCommand(ctx, io.Discard, "policy", "update", "default", "--local-retention-max-age", "0s"); err != nil {
 		return err
 	}
-	return s.with(ctx, func(c *client.Client) error {
+	return s.withClient(ctx, func(c *client.Client) error {
 		tick := time.NewTicker(100 * time.Millisecond)
 		defer tick.Stop()
 		for {
-			segments, copies, err := count(ctx, c)
+			segments, copies, err := countTiered(ctx, c)
 			if err != nil {
 				return err
 			}
 			// What stays are the files of the new segments, in which nothing is yet.
-			if left := size(filepath.Join(s.folder, "first", "segments")); copies == 0 && left < 4096 {
-				s.say("%d segments are in the bucket, and no record is left on the broker's disk (%d bytes of segment files)", segments, left)
+			if left := dirSize(filepath.Join(s.folder, "first", "segments")); copies == 0 && left < 4096 {
+				s.logStep("%d segments are in the bucket, and no record is left on the broker's disk (%d bytes of segment files)", segments, left)
 				if segments < s.mib/4 {
 					return fmt.Errorf("%d segments of %d MiB: they should be many", segments, s.mib)
 				}
@@ -168,8 +168,8 @@ func (s *site) leaveDisk(ctx context.Context) error {
 	})
 }
 
-// count tells how many segments are in the bucket, and how many copies of these lie on brokers.
-func count(ctx context.Context, c *client.Client) (segments, copies int, err error) {
+// countTiered tells how many segments are in the bucket, and how many copies of these lie on brokers.
+func countTiered(ctx context.Context, c *client.Client) (segments, copies int, err error) {
 	for page := (&v1.PageRequest{PageSize: 100}); ; {
 		resp, err := c.Admin().ListSegments(ctx, &v1.ListSegmentsRequest{Topic: topic, Page: page})
 		if err != nil {
@@ -187,8 +187,8 @@ func count(ctx context.Context, c *client.Client) (segments, copies int, err err
 	}
 }
 
-// size is what the files of a folder have together; one that is going away counts as gone.
-func size(folder string) (n int64) {
+// dirSize is what the files of a folder have together; one that is going away counts as gone.
+func dirSize(folder string) (n int64) {
 	_ = filepath.WalkDir(folder, func(_ string, d fs.DirEntry, err error) error {
 		if err == nil && d.Type().IsRegular() {
 			if info, err := d.Info(); err == nil {

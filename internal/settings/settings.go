@@ -69,7 +69,7 @@ func sizeField(name, usage string, at func(*v1.PolicySettings) **uint64) Setting
 	}, func(s *v1.PolicySettings) string { return values.SizeText(**at(s)) }}
 }
 
-func spanField(name, usage string, at func(*v1.PolicySettings) **durationpb.Duration) Setting {
+func durationField(name, usage string, at func(*v1.PolicySettings) **durationpb.Duration) Setting {
 	return Setting{name, usage, func(s *v1.PolicySettings, word string) error {
 		d, err := values.Duration(word)
 		*at(s) = durationpb.New(d)
@@ -159,13 +159,13 @@ var All = []Setting{
 	countField("min_domains", "values of it that a set of copies should reach, 1 to 7", func(s *v1.PolicySettings) **int32 { return &s.MinDomains }),
 	wordField("placement", "soft or hard: place a set that reaches fewer all the same, or refuse", "", func(s *v1.PolicySettings) **string { return &s.Placement }),
 	sizeField("segment_max_bytes", "close a segment at this size, such as 256MiB", func(s *v1.PolicySettings) **uint64 { return &s.SegmentMaxBytes }),
-	spanField("segment_max_age", "close a segment at this age, such as 1h", func(s *v1.PolicySettings) **durationpb.Duration { return &s.SegmentMaxAge }),
+	durationField("segment_max_age", "close a segment at this age, such as 1h", func(s *v1.PolicySettings) **durationpb.Duration { return &s.SegmentMaxAge }),
 	maxAgeField("retention_max_age", "delete segments this long after they were closed, such as 7d, or off", func(s *v1.PolicySettings) **v1.MaxAge { return &s.RetentionMaxAge }),
 	maxBytesField("retention_max_bytes", "delete the oldest closed segments of a topic beyond this size, or off", func(s *v1.PolicySettings) **v1.MaxBytes { return &s.RetentionMaxBytes }),
 	switchField("tiering", "upload closed segments, where there is a bucket: on or off", func(s *v1.PolicySettings) **bool { return &s.Tiering }),
 	wordField("tiering_bucket", "URL of the bucket, or own for that of the broker's configuration", wordOwn, func(s *v1.PolicySettings) **string { return &s.TieringBucket }),
 	wordField("tiering_storage_class", "storage class of objects, or own for that of the bucket", wordOwn, func(s *v1.PolicySettings) **string { return &s.TieringStorageClass }),
-	spanField("tiering_delay", "upload a segment this long after it was closed", func(s *v1.PolicySettings) **durationpb.Duration { return &s.TieringDelay }),
+	durationField("tiering_delay", "upload a segment this long after it was closed", func(s *v1.PolicySettings) **durationpb.Duration { return &s.TieringDelay }),
 	maxAgeField("local_retention_max_age", "keep no local copy of an uploaded segment beyond this age, or off", func(s *v1.PolicySettings) **v1.MaxAge { return &s.LocalRetentionMaxAge }),
 	maxBytesField("local_retention_max_bytes", "keep no more local copies of a topic's uploaded segments than this, or off", func(s *v1.PolicySettings) **v1.MaxBytes { return &s.LocalRetentionMaxBytes }),
 	maxBytesField("split_bytes_per_second", "split a range that gets more than this each second, for a minute, such as 32MiB, or off", func(s *v1.PolicySettings) **v1.MaxBytes { return &s.SplitBytesPerSecond }),

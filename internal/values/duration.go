@@ -24,22 +24,22 @@ var durationUnits = map[string]time.Duration{
 	"w": 7 * Day, "week": 7 * Day,
 }
 
-// part is a number and its unit at the beginning of a duration.
-var part = regexp.MustCompile(`^ *([0-9][0-9.,_' ]*|\.[0-9]+) *([A-Za-zµμ]+)`)
+// durationPart is a number and its unit at the beginning of a duration.
+var durationPart = regexp.MustCompile(`^ *([0-9][0-9.,_' ]*|\.[0-9]+) *([A-Za-zµμ]+)`)
 
 var errDuration = errors.New("want a duration with its unit, such as 200ms, 15m, 1h30m or 7d")
 
 // Duration reads a duration with its units, such as 90s, 1h 30m or 7 days, or 0, which needs none. It is not negative.
 func Duration(s string) (time.Duration, error) {
-	rest, total := plain(s), new(big.Rat)
-	if n, err := rational(rest); err == nil && n.Sign() == 0 {
+	rest, total := normalizeInput(s), new(big.Rat)
+	if n, err := parseRational(rest); err == nil && n.Sign() == 0 {
 		return 0, nil
 	}
 	if rest == "" {
 		return 0, errDuration
 	}
 	for rest != "" {
-		found := part.FindStringSubmatch(rest)
+		found := durationPart.FindStringSubmatch(rest)
 		if found == nil {
 			return 0, errDuration
 		}
@@ -47,7 +47,7 @@ func Duration(s string) (time.Duration, error) {
 		if err != nil {
 			return 0, err
 		}
-		n, err := rational(strings.TrimSpace(found[1]))
+		n, err := parseRational(strings.TrimSpace(found[1]))
 		if err != nil {
 			return 0, fmt.Errorf("%w: %w", errDuration, err)
 		}

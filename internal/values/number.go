@@ -18,7 +18,7 @@ var (
 
 // Number reads a whole number that is not negative. Leading zeros mean nothing: 010 is ten.
 func Number(s string) (int64, error) {
-	r, err := rational(plain(s))
+	r, err := parseRational(normalizeInput(s))
 	switch {
 	case err != nil:
 		return 0, err
@@ -39,7 +39,7 @@ func Count[N int | int32 | int64 | uint64](s string) (N, error) {
 
 // Decimal reads a number that is not negative and may have decimals.
 func Decimal(s string) (float64, error) {
-	r, err := rational(plain(s))
+	r, err := parseRational(normalizeInput(s))
 	if err != nil {
 		return 0, err
 	}
@@ -47,8 +47,8 @@ func Decimal(s string) (float64, error) {
 	return f, nil
 }
 
-// rational reads a number without sign.
-func rational(s string) (*big.Rat, error) {
+// parseRational reads a number without sign.
+func parseRational(s string) (*big.Rat, error) {
 	if strings.Contains(s, ",") {
 		return nil, fmt.Errorf("the comma in %s can part thousands or begin the decimals: write no sign between thousands, and a point before decimals", s)
 	}
@@ -65,8 +65,8 @@ func rational(s string) (*big.Rat, error) {
 	return r, nil
 }
 
-// plain is s with the blanks, minus signs and apostrophes of a keyboard instead of those of text programs, and without blanks around it.
-func plain(s string) string {
+// normalizeInput is s with the blanks, minus signs and apostrophes of a keyboard instead of those of text programs, and without blanks around it.
+func normalizeInput(s string) string {
 	return strings.TrimSpace(strings.Map(func(r rune) rune {
 		switch {
 		case unicode.IsSpace(r):

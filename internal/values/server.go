@@ -17,7 +17,7 @@ var errServer = errors.New("want http://host:port, https://host:port or host:por
 
 // Server reads the base URL of a broker, or host:port, :port (this machine) or a host, which get the scheme. Its errors begin with s, without the password that may be in it.
 func Server(s, scheme string) (string, error) {
-	base, err := server(s, scheme)
+	base, err := parseServer(s, scheme)
 	if i := strings.LastIndex(s, "@"); err != nil && i >= 0 {
 		return "", fmt.Errorf("%.200q: %w, without name and password", "…"+s[i:], err)
 	}
@@ -27,7 +27,7 @@ func Server(s, scheme string) (string, error) {
 	return base, nil
 }
 
-func server(s, scheme string) (string, error) {
+func parseServer(s, scheme string) (string, error) {
 	if !strings.Contains(s, "://") {
 		if strings.HasPrefix(s, ":") && !strings.HasPrefix(s, "::") {
 			s = "127.0.0.1" + s

@@ -23,14 +23,14 @@ var sizeUnits = []sizeUnit{
 
 // Size reads a number of bytes below 2^63, such as 1048576, 256MiB, 1G or 1.5 GB, in capitals or not. Part of a byte is left out.
 func Size(s string) (uint64, error) {
-	s = strings.ToLower(plain(s))
+	s = strings.ToLower(normalizeInput(s))
 	digits := strings.TrimRight(s, "abcdefghijklmnopqrstuvwxyz")
 	unit := strings.TrimSuffix(strings.TrimSuffix(strings.TrimSuffix(s[len(digits):], "ytes"), "yte"), "b") + "b"
 	i := slices.IndexFunc(sizeUnits, func(u sizeUnit) bool { return strings.ToLower(u.name) == unit })
 	if i < 0 {
 		return 0, errSize
 	}
-	n, err := rational(strings.TrimSpace(digits))
+	n, err := parseRational(strings.TrimSpace(digits))
 	if err != nil {
 		return 0, fmt.Errorf("%w: %w", errSize, err)
 	}

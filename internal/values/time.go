@@ -20,10 +20,10 @@ var (
 		"2006-1-2", "2006/1/2", "2006.1.2", "20060102", "2 Jan 2006", "Jan 2 2006", "Jan 2, 2006", "2-Jan-2006", "2/Jan/2006", "2.1.2006",
 		"2/1/2006", "1/2/2006", "2-1-2006", "1-2-2006",
 	}
-	// halfDates leave something open. They serve to say what could be meant.
-	halfDates = []string{"2006", "2006-1", "2006/1", "1/2006", "Jan 2006", "200601", "06-1-2", "2.1.06", "2 Jan 06", "2-Jan-06", "2/1/06", "1/2/06", "060102", "02012006", "01022006"}
-	clocks    = []string{"15:04", "15:04:05", "1504", "150405", "3:04PM", "3:04 PM", "3PM", "3 PM"}
-	zones     = []string{"", "Z07:00", "Z0700", "Z07", " Z07:00", " Z0700", " Z07"}
+	// ambiguousDates leave something open. They serve to say what could be meant.
+	ambiguousDates = []string{"2006", "2006-1", "2006/1", "1/2006", "Jan 2006", "200601", "06-1-2", "2.1.06", "2 Jan 06", "2-Jan-06", "2/1/06", "1/2/06", "060102", "02012006", "01022006"}
+	clocks         = []string{"15:04", "15:04:05", "1504", "150405", "3:04PM", "3:04 PM", "3PM", "3 PM"}
+	zones          = []string{"", "Z07:00", "Z0700", "Z07", " Z07:00", " Z0700", " Z07"}
 )
 
 var (
@@ -35,7 +35,7 @@ var (
 // seconds, milliseconds, microseconds or nanoseconds. An @ may stand before it. now is the present. Its location counts where no zone is
 // given, and is then the result's.
 func Time(s string, now time.Time) (time.Time, error) {
-	s = strings.TrimSpace(strings.TrimPrefix(plain(s), "@"))
+	s = strings.TrimSpace(strings.TrimPrefix(normalizeInput(s), "@"))
 	back, ago := strings.CutPrefix(s, "-")
 	if words := strings.Fields(s); len(words) > 1 && strings.EqualFold(words[len(words)-1], "ago") {
 		back, ago = strings.Join(words[:len(words)-1], " "), true
@@ -51,7 +51,7 @@ func Time(s string, now time.Time) (time.Time, error) {
 	if upper == "NOW" {
 		return now, nil
 	}
-	if t, ok := unixTime(upper); ok {
+	if t, ok := parseUnixTime(upper); ok {
 		return t.In(now.Location()), nil
 	}
 	for word, days := range map[string]int{"TODAY": 0, "YESTERDAY": -1} {
@@ -65,18 +65,18 @@ func Time(s string, now time.Time) (time.Time, error) {
 			upper = strings.TrimSpace(rest) + "Z"
 		}
 	}
-	switch is := readings(upper, dates, now.Location()); len(is) {
+	switch is := parseAllLayouts(upper, dates, now.Location()); len(is) {
 	case 1:
 		return is[0], nil
 	case 0:
-		return time.Time{}, doubt(s, readings(upper, halfDates, now.Location()))
+		return time.Time{}, ambiguityError(s, parseAllLayouts(upper, ambiguousDates, now.Location()))
 	default:
-		return time.Time{}, doubt(s, is)
+		return time.Time{}, ambiguityError(s, is)
 	}
 }
 
-// readings are the different moments that s can be, in order.
-func readings(s string, dates []string, place *time.Location) (out []time.Time) {
+// parseAllLayouts are the different moments that s can be, in order.
+func parseAllLayouts(s string, dates []string, place *time.Location) (out []time.Time) {
 	try := func(layout string) {
 		t, err := time.ParseInLocation(layout, s, place)
 		if err == nil && !slices.ContainsFunc(out, t.Equal) {
@@ -97,7 +97,7 @@ func readings(s string, dates []string, place *time.Location) (out []time.Time) 
 	return out
 }
 
-func doubt(s string, is []time.Time) error {
+func ambiguityError(s string, is []time.Time) error {
 	if len(is) == 0 {
 		return ErrTime
 	}
@@ -114,7 +114,7 @@ var digits = regexp.MustCompile(`^\d+(\.\d+)?$`)
 // unixUnits tells the unit of a Unix time by its number of digits, for the years 1973 to 2286. No date has as many digits.
 var unixUnits = map[int]int64{9: 1e9, 10: 1e9, 13: 1e6, 16: 1e3, 19: 1}
 
-func unixTime(s string) (time.Time, bool) {
+func parseUnixTime(s string) (time.Time, bool) {
 	if s == "0" {
 		return time.Unix(0, 0), true
 	}

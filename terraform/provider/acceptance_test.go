@@ -120,7 +120,7 @@ func TestPolicy(t *testing.T) {
 		}
 		for _, f := range settings.All {
 			word := strings.NewReplacer("true", "on", "false", "off").Replace(values[f.Name][round])
-			if got := found.GetPolicy().GetSettings(); !f.IsSet(got) || !same(f, f.Text(got), word) {
+			if got := found.GetPolicy().GetSettings(); !f.IsSet(got) || !isEquivalent(f, f.Text(got), word) {
 				t.Errorf("%s = %q: the broker has %v", f.Name, word, got)
 			}
 		}

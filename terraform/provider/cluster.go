@@ -31,10 +31,10 @@ const (
 	callTimeout = 15 * time.Second
 	// longCall bounds one that moves ranges.
 	longCall = 12 * time.Hour
-	// patience is how long a call is repeated that a broker has answered, and not carried out: it starts, or the cluster elects a leader.
-	patience = 30 * time.Second
-	// planPatience is how long a plan waits for what it can do without.
-	planPatience = 5 * time.Second
+	// retryTimeout is how long a call is repeated that a broker has answered, and not carried out: it starts, or the cluster elects a leader.
+	retryTimeout = 30 * time.Second
+	// planTimeout is how long a plan waits for what it can do without.
+	planTimeout = 5 * time.Second
 )
 
 // cluster is the one that the provider's configuration names. It may be used by several goroutines.
@@ -42,9 +42,9 @@ type cluster struct {
 	*client.Client
 	servers string // for people
 
-	mu     sync.Mutex
-	silent string // why a plan asks no broker; empty: it does
-	told   bool   // what that leaves out
+	mu            sync.Mutex
+	offlineReason string // why a plan asks no broker; empty: it does
+	warnedOffline bool   // what that leaves out
 	// changes are those that are planned for policies, by name: a topic may come under one in the same apply.
 	changes map[string]*v1.PreviewPolicyRequest
 	// level is that of the cluster, once it was asked for. It only rises.
@@ -53,8 +53,8 @@ type cluster struct {
 	managed map[string]bool
 }
 
-// manages notes that the state has something, by its kind and name.
-func (c *cluster) manages(parts ...string) {
+// markManaged notes that the state has something, by its kind and name.
+func (c *cluster) markManaged(parts ...string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.managed == nil {
@@ -63,14 +63,14 @@ func (c *cluster) manages(parts ...string) {
 	c.managed[strings.Join(parts, "/")] = true
 }
 
-func (c *cluster) replaces(parts ...string) bool {
+func (c *cluster) isManaged(parts ...string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.managed[strings.Join(parts, "/")]
 }
 
-// change is what becomes of a policy, as far as its resource is planned already: it is if the topic refers to it.
-func (c *cluster) change(policy string) *v1.PreviewPolicyRequest {
+// plannedChange is what becomes of a policy, as far as its resource is planned already: it is if the topic refers to it.
+func (c *cluster) plannedChange(policy string) *v1.PreviewPolicyRequest {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if r := c.changes[policy]; r != nil {
@@ -79,14 +79,14 @@ func (c *cluster) change(policy string) *v1.PreviewPolicyRequest {
 	return &v1.PreviewPolicyRequest{Name: policy}
 }
 
-// applied ends a planned change: while Terraform applies, it plans once more what depends on it.
-func (c *cluster) applied(policy string) {
+// clearPlannedChange ends a planned change: while Terraform applies, it plans once more what depends on it.
+func (c *cluster) clearPlannedChange(policy string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.changes, policy)
 }
 
-func (c *cluster) changed(r *v1.PreviewPolicyRequest) {
+func (c *cluster) recordPlannedChange(r *v1.PreviewPolicyRequest) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.changes == nil {
@@ -95,13 +95,13 @@ func (c *cluster) changed(r *v1.PreviewPolicyRequest) {
 	c.changes[r.GetName()] = r
 }
 
-// needs refuses in a plan what the cluster's level does not have yet. A broker that does not tell its level finds out in the apply.
-func (c *cluster) needs(ctx context.Context, level storage.Level, diags *diag.Diagnostics) {
+// requireLevel refuses in a plan what the cluster's level does not have yet. A broker that does not tell its level finds out in the apply.
+func (c *cluster) requireLevel(ctx context.Context, level storage.Level, diags *diag.Diagnostics) {
 	c.mu.Lock()
 	has := c.level
 	c.mu.Unlock()
 	if has < level {
-		resp, _ := ask(ctx, c, planPatience, "read the cluster's level", func(ctx context.Context) (*v1.GetClusterStatusResponse, error) {
+		resp, _ := callWithRetry(ctx, c, planTimeout, "read the cluster's level", func(ctx context.Context) (*v1.GetClusterStatusResponse, error) {
 			return c.Admin().GetClusterStatus(ctx, &v1.GetClusterStatusRequest{Page: &v1.PageRequest{PageSize: 1}})
 		})
 		has = storage.Level(resp.GetLevel())
@@ -145,14 +145,14 @@ func (c *cluster) open(server, ca types.String) (attribute string, err error) {
 // errUnknown: the provider block refers to what is made in the same apply.
 var errUnknown = errors.New("server or tls_ca of the provider block is known after the apply only: first apply what it refers to, with -target")
 
-// ask carries out a call, which must come to the same if it is carried out twice. It is repeated while a broker answers that it may do it later, and once for each broker
+// callWithRetry carries out a call, which must come to the same if it is carried out twice. It is repeated while a broker answers that it may do it later, and once for each broker
 // that does not answer.
-func ask[Resp any](ctx context.Context, c *cluster, most time.Duration, op string, call func(context.Context) (Resp, error)) (Resp, error) {
+func callWithRetry[Resp any](ctx context.Context, c *cluster, most time.Duration, op string, call func(context.Context) (Resp, error)) (Resp, error) {
 	var none Resp
 	if c.Client == nil {
 		return none, errUnknown
 	}
-	deadline := time.Now().Add(min(most, patience))
+	deadline := time.Now().Add(min(most, retryTimeout))
 	wait := pause.Backoff{First: 50 * time.Millisecond, Most: time.Second}
 	for silent := 0; ; {
 		bounded, cancel := context.WithTimeout(ctx, most)
@@ -166,7 +166,7 @@ func ask[Resp any](ctx context.Context, c *cluster, most time.Duration, op strin
 			f.call.OutcomeUnknown = false // reading changes nothing
 		}
 		pausing := max(wait.Next(), f.call.RetryDelay)
-		if f.unanswered() {
+		if f.isUnreachable() {
 			silent++
 		}
 		if !f.call.Temporary() || silent > strings.Count(c.servers, ",") || time.Now().Add(pausing).After(deadline) || pause.For(ctx, pausing) != nil {
@@ -191,8 +191,8 @@ type failure struct {
 // Unwrap gives the *client.Error.
 func (f *failure) Unwrap() error { return f.call }
 
-// unanswered reports whether no broker has said anything.
-func (f *failure) unanswered() bool {
+// isUnreachable reports whether no broker has said anything.
+func (f *failure) isUnreachable() bool {
 	return f.call.Reason == v1.Reason_REASON_UNSPECIFIED && slices.Contains([]connect.Code{connect.CodeUnavailable, connect.CodeDeadlineExceeded, connect.CodeUnknown}, f.call.Code)
 }
 
@@ -233,8 +233,8 @@ func (f *failure) Error() string {
 	return s
 }
 
-// line is an error's text on one line.
-func line(err error) string {
+// errorText is an error's text on one line.
+func errorText(err error) string {
 	s := storage.Text(err)
 	for _, kind := range []error{storage.ErrInvalid, storage.ErrConflict} { // the rest says it better
 		s = strings.TrimSuffix(s, ": "+kind.Error())
@@ -242,31 +242,31 @@ func line(err error) string {
 	return s
 }
 
-// reason is the broker's for an error; unspecified if it gave none.
-func reason(err error) v1.Reason {
+// reasonOf is the broker's for an error; unspecified if it gave none.
+func reasonOf(err error) v1.Reason {
 	if e, ok := errors.AsType[*client.Error](err); ok {
 		return e.Reason
 	}
 	return v1.Reason_REASON_UNSPECIFIED
 }
 
-// planned asks what a plan can do without. False: there is no answer, as no broker answers; the plan then says once what it leaves out.
-func planned[Resp any](ctx context.Context, c *cluster, diags *diag.Diagnostics, op string, call func(context.Context) (Resp, error)) (resp Resp, answered bool, err error) {
+// callIfReachable asks what a plan can do without. False: there is no answer, as no broker answers; the plan then says once what it leaves out.
+func callIfReachable[Resp any](ctx context.Context, c *cluster, diags *diag.Diagnostics, op string, call func(context.Context) (Resp, error)) (resp Resp, answered bool, err error) {
 	c.mu.Lock()
-	silent := c.silent
+	silent := c.offlineReason
 	c.mu.Unlock()
 	if silent == "" {
-		resp, err = ask(ctx, c, planPatience, op, call)
+		resp, err = callWithRetry(ctx, c, planTimeout, op, call)
 		f, failed := errors.AsType[*failure](err)
-		if !failed || !f.unanswered() {
+		if !failed || !f.isUnreachable() {
 			return resp, true, err
 		}
-		silent = line(f)
+		silent = errorText(f)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.silent = silent; !c.told {
-		c.told = true
+	if c.offlineReason = silent; !c.warnedOffline {
+		c.warnedOffline = true
 		diags.AddWarning("planned without a broker: "+silent,
 			"Left out: whether the names are free, whether the policies are valid, and what of the data they would delete. The apply needs a broker, and finds out.")
 	}

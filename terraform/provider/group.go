@@ -81,7 +81,7 @@ func (g *group) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 	}
 	if resp.Diagnostics.Append(req.Plan.Get(ctx, &next)...); !req.State.Raw.IsNull() {
 		resp.Diagnostics.Append(req.State.Get(ctx, &now)...)
-		g.cluster.manages("group", now.Topic.ValueString(), now.Group.ValueString())
+		g.cluster.markManaged("group", now.Topic.ValueString(), now.Group.ValueString())
 	}
 	switch {
 	case resp.Diagnostics.HasError() || next.Topic.IsUnknown() || next.Group.IsUnknown():
@@ -89,7 +89,7 @@ func (g *group) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 	case !next.Topic.Equal(now.Topic) || !next.Group.Equal(now.Group):
 		g.planCreate(ctx, next, &resp.Diagnostics)
 		return
-	case !next.moves(now) || next.Start.IsUnknown():
+	case !next.needsReset(now) || next.Start.IsUnknown():
 		return
 	}
 	if moved := g.reset(ctx, next, true, &resp.Diagnostics); moved != nil {
@@ -98,22 +98,22 @@ func (g *group) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 }
 
 func (g *group) planCreate(ctx context.Context, m groupModel, diags *diag.Diagnostics) {
-	if g.cluster.replaces("group", m.Topic.ValueString(), m.Group.ValueString()) {
+	if g.cluster.isManaged("group", m.Topic.ValueString(), m.Group.ValueString()) {
 		return
 	}
-	resp, answered, err := planned(ctx, g.cluster, diags, "list groups", func(ctx context.Context) (*v1.ListGroupsResponse, error) { return g.list(ctx, m) })
+	resp, answered, err := callIfReachable(ctx, g.cluster, diags, "list groups", func(ctx context.Context) (*v1.ListGroupsResponse, error) { return g.list(ctx, m) })
 	switch {
 	case !answered:
-	case err != nil && reason(err) != v1.Reason_TOPIC_NOT_FOUND:
-		diags.AddError(line(err), "")
-	case m.among(resp):
-		m.taken(diags)
+	case err != nil && reasonOf(err) != v1.Reason_TOPIC_NOT_FOUND:
+		diags.AddError(errorText(err), "")
+	case m.isListedIn(resp):
+		m.reportNameTaken(diags)
 	default:
-		g.cluster.needs(ctx, metadata.LevelGroups, diags)
+		g.cluster.requireLevel(ctx, metadata.LevelGroups, diags)
 	}
 }
 
-func (m groupModel) taken(diags *diag.Diagnostics) {
+func (m groupModel) reportNameTaken(diags *diag.Diagnostics) {
 	topic, name := m.Topic.ValueString(), m.Group.ValueString()
 	diags.AddAttributeError(path.Root("group"), fmt.Sprintf("group %q: topic %s has a group of that name: import it as %[2]s/%[1]s, or take another name", name, topic), "")
 }
@@ -123,12 +123,12 @@ func (g *group) list(ctx context.Context, m groupModel) (*v1.ListGroupsResponse,
 	return g.cluster.Groups().ListGroups(ctx, &v1.ListGroupsRequest{Topic: m.Topic.ValueString(), Prefix: m.Group.ValueString(), Page: &v1.PageRequest{PageSize: 1}})
 }
 
-func (m groupModel) among(r *v1.ListGroupsResponse) bool {
+func (m groupModel) isListedIn(r *v1.ListGroupsResponse) bool {
 	return len(r.GetGroups()) > 0 && r.GetGroups()[0].GetName() == m.Group.ValueString()
 }
 
-// moves reports whether a change of the configuration puts the group elsewhere. A state without a place is of an import.
-func (m groupModel) moves(now groupModel) bool {
+// needsReset reports whether a change of the configuration puts the group elsewhere. A state without a place is of an import.
+func (m groupModel) needsReset(now groupModel) bool {
 	return !now.Start.IsNull() && !m.Start.Equal(now.Start)
 }
 
@@ -137,24 +137,24 @@ func (g *group) reset(ctx context.Context, m groupModel, dryRun bool, diags *dia
 	to, err := parseStart(m.Start.ValueString())
 	if err == nil {
 		var resp *v1.ResetGroupResponse
-		resp, err = ask(ctx, g.cluster, callTimeout, "reset group", func(ctx context.Context) (*v1.ResetGroupResponse, error) {
+		resp, err = callWithRetry(ctx, g.cluster, callTimeout, "reset group", func(ctx context.Context) (*v1.ResetGroupResponse, error) {
 			return g.cluster.ResetGroup(ctx, m.Topic.ValueString(), m.Group.ValueString(), client.GroupReset{To: to, DryRun: dryRun})
 		})
 		if err == nil {
 			return resp
 		}
 	}
-	diags.AddError(line(err), "")
+	diags.AddError(errorText(err), "")
 	return nil
 }
 
-// find looks for the group. A topic that is not there has none.
-func (g *group) find(ctx context.Context, m groupModel, diags *diag.Diagnostics) bool {
-	resp, err := ask(ctx, g.cluster, callTimeout, "list groups", func(ctx context.Context) (*v1.ListGroupsResponse, error) { return g.list(ctx, m) })
-	if err != nil && reason(err) != v1.Reason_TOPIC_NOT_FOUND {
-		diags.AddError(line(err), "")
+// exists looks for the group. A topic that is not there has none.
+func (g *group) exists(ctx context.Context, m groupModel, diags *diag.Diagnostics) bool {
+	resp, err := callWithRetry(ctx, g.cluster, callTimeout, "list groups", func(ctx context.Context) (*v1.ListGroupsResponse, error) { return g.list(ctx, m) })
+	if err != nil && reasonOf(err) != v1.Reason_TOPIC_NOT_FOUND {
+		diags.AddError(errorText(err), "")
 	}
-	return m.among(resp)
+	return m.isListedIn(resp)
 }
 
 // Create implements resource.Resource.
@@ -166,8 +166,8 @@ func (g *group) Create(ctx context.Context, req resource.CreateRequest, resp *re
 	if m.Start.IsUnknown() {
 		m.Start = types.StringValue(earliest)
 	}
-	if g.find(ctx, m, &resp.Diagnostics) { // a reset would take its place from it
-		m.taken(&resp.Diagnostics)
+	if g.exists(ctx, m, &resp.Diagnostics) { // a reset would take its place from it
+		m.reportNameTaken(&resp.Diagnostics)
 	}
 	if !resp.Diagnostics.HasError() && g.reset(ctx, m, false, &resp.Diagnostics) != nil {
 		resp.Diagnostics.Append(resp.State.Set(ctx, m)...)
@@ -180,8 +180,8 @@ func (g *group) Read(ctx context.Context, req resource.ReadRequest, resp *resour
 	if resp.Diagnostics.Append(req.State.Get(ctx, &m)...); resp.Diagnostics.HasError() {
 		return
 	}
-	if g.find(ctx, m, &resp.Diagnostics) {
-		g.cluster.manages("group", m.Topic.ValueString(), m.Group.ValueString())
+	if g.exists(ctx, m, &resp.Diagnostics) {
+		g.cluster.markManaged("group", m.Topic.ValueString(), m.Group.ValueString())
 	} else if !resp.Diagnostics.HasError() {
 		resp.State.RemoveResource(ctx)
 	}
@@ -192,7 +192,7 @@ func (g *group) Update(ctx context.Context, req resource.UpdateRequest, resp *re
 	var now, next groupModel
 	resp.Diagnostics.Append(req.State.Get(ctx, &now)...)
 	resp.Diagnostics.Append(req.Plan.Get(ctx, &next)...)
-	if resp.Diagnostics.HasError() || next.moves(now) && g.reset(ctx, next, false, &resp.Diagnostics) == nil {
+	if resp.Diagnostics.HasError() || next.needsReset(now) && g.reset(ctx, next, false, &resp.Diagnostics) == nil {
 		return
 	}
 	resp.State.Raw = req.Plan.Raw
@@ -204,11 +204,11 @@ func (g *group) Delete(ctx context.Context, req resource.DeleteRequest, resp *re
 	if resp.Diagnostics.Append(req.State.Get(ctx, &m)...); resp.Diagnostics.HasError() {
 		return
 	}
-	_, err := ask(ctx, g.cluster, callTimeout, "delete group", func(ctx context.Context) (*v1.DeleteGroupResponse, error) {
+	_, err := callWithRetry(ctx, g.cluster, callTimeout, "delete group", func(ctx context.Context) (*v1.DeleteGroupResponse, error) {
 		return g.cluster.Groups().DeleteGroup(ctx, &v1.DeleteGroupRequest{Topic: m.Topic.ValueString(), Group: m.Group.ValueString()})
 	})
-	if r := reason(err); err != nil && r != v1.Reason_GROUP_NOT_FOUND && r != v1.Reason_TOPIC_NOT_FOUND {
-		resp.Diagnostics.AddError(line(err), "")
+	if r := reasonOf(err); err != nil && r != v1.Reason_GROUP_NOT_FOUND && r != v1.Reason_TOPIC_NOT_FOUND {
+		resp.Diagnostics.AddError(errorText(err), "")
 	}
 }
 

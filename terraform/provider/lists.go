@@ -29,8 +29,8 @@ type list struct {
 	fields map[string]string
 	// prefix: only entries whose name begins so can be asked for.
 	prefix bool
-	// ask gets a page, or everything.
-	ask func(ctx context.Context, c *cluster, prefix string, page *v1.PageRequest) (proto.Message, error)
+	// fetchPage gets a page, or everything.
+	fetchPage func(ctx context.Context, c *cluster, prefix string, page *v1.PageRequest) (proto.Message, error)
 }
 
 var lists = []list{
@@ -41,7 +41,7 @@ var lists = []list{
 			"labels": "Free text for people and tools.", "deletion_protection": "Whether it refuses to be deleted.", "initial_ranges": "How many ranges it began with.",
 			"policy": "Name of its policy.", "active_ranges": "How many ranges take its records now.",
 		},
-		ask: func(ctx context.Context, c *cluster, prefix string, page *v1.PageRequest) (proto.Message, error) {
+		fetchPage: func(ctx context.Context, c *cluster, prefix string, page *v1.PageRequest) (proto.Message, error) {
 			return c.Admin().ListTopics(ctx, &v1.ListTopicsRequest{Prefix: prefix, Page: page})
 		},
 	},
@@ -51,7 +51,7 @@ var lists = []list{
 			"name": "Its name.", "version": "Rises with every change.", "settings": "What it sets itself; null is inherited.", "effective": "Every setting with the value that counts.",
 			"origins": "By the name of each setting, where its value comes from: `policy`, `default` or `built in`.", "quorum": "How many copies acknowledge a record.",
 		},
-		ask: func(ctx context.Context, c *cluster, _ string, page *v1.PageRequest) (proto.Message, error) {
+		fetchPage: func(ctx context.Context, c *cluster, _ string, page *v1.PageRequest) (proto.Message, error) {
 			return c.Admin().ListPolicies(ctx, &v1.ListPoliciesRequest{Page: page})
 		},
 	},
@@ -63,18 +63,18 @@ var lists = []list{
 			"absent": "For how long it has been gone.", "addresses": "`api`, `ops`, `rpc`, `raft` and `gossip`, as host:port.", "attributes": "Attributes such as `zone`.",
 			"version": "Its version.", "level": "The highest level that it understands.", "waits": "What a drain or decommission still waits for.",
 		},
-		ask: status,
+		fetchPage: fetchClusterStatus,
 	},
 	{
 		name: "malachi_cluster", about: "The cluster as a whole.", of: &v1.GetClusterStatusResponse{},
 		fields: map[string]string{
 			"cluster_id": "Its id.", "level": "The level of its commands and formats.", "vnodes": "Metadata groups over which topics are spread.", "version": "Version of the answering broker.",
 		},
-		ask: status,
+		fetchPage: fetchClusterStatus,
 	},
 }
 
-func status(ctx context.Context, c *cluster, _ string, page *v1.PageRequest) (proto.Message, error) {
+func fetchClusterStatus(ctx context.Context, c *cluster, _ string, page *v1.PageRequest) (proto.Message, error) {
 	return c.Admin().GetClusterStatus(ctx, &v1.GetClusterStatusRequest{Page: page})
 }
 
@@ -98,7 +98,7 @@ func (s *source) Configure(_ context.Context, req datasource.ConfigureRequest, _
 func (s *source) Schema(_ context.Context, _ datasource.SchemaRequest, resp *datasource.SchemaResponse) {
 	fields := map[string]schema.Attribute{}
 	for name, about := range s.fields {
-		fields[name] = attribute(typeOf(s.of.ProtoReflect().Descriptor().Fields().ByName(protoreflect.Name(name))), about)
+		fields[name] = computedAttribute(typeOf(s.of.ProtoReflect().Descriptor().Fields().ByName(protoreflect.Name(name))), about)
 	}
 	resp.Schema = schema.Schema{Description: s.about, Attributes: fields}
 	if s.field != "" {
@@ -121,11 +121,11 @@ func (s *source) Read(ctx context.Context, req datasource.ReadRequest, resp *dat
 	}
 	entries := []attr.Value{}
 	for page := (&v1.PageRequest{PageSize: 1000}); ; {
-		answer, err := ask(ctx, s.cluster, callTimeout, "read "+s.name, func(ctx context.Context) (proto.Message, error) {
-			return s.ask(ctx, s.cluster, prefix.ValueString(), page)
+		answer, err := callWithRetry(ctx, s.cluster, callTimeout, "read "+s.name, func(ctx context.Context) (proto.Message, error) {
+			return s.fetchPage(ctx, s.cluster, prefix.ValueString(), page)
 		})
 		if err != nil {
-			resp.Diagnostics.AddError(line(err), "")
+			resp.Diagnostics.AddError(errorText(err), "")
 			return
 		}
 		m := answer.ProtoReflect()
@@ -172,7 +172,7 @@ func settingTypes() map[string]attr.Type {
 	return out
 }
 
-func attribute(t attr.Type, about string) schema.Attribute {
+func computedAttribute(t attr.Type, about string) schema.Attribute {
 	switch t := t.(type) {
 	case types.ListType:
 		return schema.ListAttribute{Computed: true, ElementType: t.ElemType, Description: about}

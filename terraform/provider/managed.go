@@ -46,12 +46,12 @@ func (r rule) ValidateString(_ context.Context, req validator.StringRequest, res
 		return
 	}
 	if err := r(req.ConfigValue.ValueString()); err != nil {
-		resp.Diagnostics.AddAttributeError(req.Path, line(err), "")
+		resp.Diagnostics.AddAttributeError(req.Path, errorText(err), "")
 	}
 }
 
-// tellLoss warns of what a change deletes as soon as it is applied.
-func tellLoss(diags *diag.Diagnostics, what string, topics []*v1.PolicyEffect) {
+// warnOfDataLoss warns of what a change deletes as soon as it is applied.
+func warnOfDataLoss(diags *diag.Diagnostics, what string, topics []*v1.PolicyEffect) {
 	var bytes uint64
 	var of []string
 	for _, t := range topics {

@@ -24,8 +24,8 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 )
 
-// always is the policy that always exists.
-const always = "default"
+// defaultPolicy is the policy that always exists.
+const defaultPolicy = "default"
 
 // policy has an attribute for each setting, under its name. One that is null is inherited.
 type policy struct{ managed }
@@ -58,8 +58,8 @@ func (*policy) Schema(_ context.Context, _ resource.SchemaRequest, resp *resourc
 	}
 }
 
-// word is a value of an attribute as package settings reads it.
-func word(v attr.Value) string {
+// attributeText is a value of an attribute as package settings reads it.
+func attributeText(v attr.Value) string {
 	switch v := v.(type) {
 	case types.Int64:
 		return strconv.FormatInt(v.ValueInt64(), 10)
@@ -95,8 +95,8 @@ func settingValue(f settings.Setting, s *v1.PolicySettings) attr.Value {
 	return types.StringNull()
 }
 
-// same reports whether two words say the same.
-func same(f settings.Setting, a, b string) bool {
+// isEquivalent reports whether two words say the same.
+func isEquivalent(f settings.Setting, a, b string) bool {
 	x, y := &v1.PolicySettings{}, &v1.PolicySettings{}
 	return f.Parse(x, a) == nil && f.Parse(y, b) == nil && proto.Equal(x, y)
 }
@@ -112,7 +112,7 @@ func (m sameMeaning) MarkdownDescription(ctx context.Context) string { return m.
 
 // PlanModifyString implements planmodifier.String.
 func (m sameMeaning) PlanModifyString(_ context.Context, req planmodifier.StringRequest, resp *planmodifier.StringResponse) {
-	if !req.StateValue.IsNull() && !req.PlanValue.IsNull() && !req.PlanValue.IsUnknown() && same(settings.Setting(m), req.StateValue.ValueString(), req.PlanValue.ValueString()) {
+	if !req.StateValue.IsNull() && !req.PlanValue.IsNull() && !req.PlanValue.IsUnknown() && isEquivalent(settings.Setting(m), req.StateValue.ValueString(), req.PlanValue.ValueString()) {
 		resp.PlanValue = req.StateValue
 	}
 }
@@ -122,16 +122,16 @@ type attributes interface {
 	GetAttribute(ctx context.Context, p path.Path, target any) diag.Diagnostics
 }
 
-// wanted is what a configuration, plan or state says of a policy.
-type wanted struct {
+// policyModel is what a configuration, plan or state says of a policy.
+type policyModel struct {
 	name types.String
 	set  *v1.PolicySettings
 	// unknown reports a setting that is known in the apply only.
 	unknown bool
 }
 
-func read(ctx context.Context, from attributes, diags *diag.Diagnostics) wanted {
-	w := wanted{set: &v1.PolicySettings{}}
+func readPolicyModel(ctx context.Context, from attributes, diags *diag.Diagnostics) policyModel {
+	w := policyModel{set: &v1.PolicySettings{}}
 	diags.Append(from.GetAttribute(ctx, path.Root("name"), &w.name)...)
 	for _, f := range settings.All {
 		var v attr.Value
@@ -141,15 +141,15 @@ func read(ctx context.Context, from attributes, diags *diag.Diagnostics) wanted 
 			w.unknown = w.unknown || v != nil && v.IsUnknown()
 			continue
 		}
-		if err := f.Parse(w.set, word(v)); err != nil {
-			diags.AddAttributeError(at, fmt.Sprintf("%s %.100q: %s", f.Name, word(v), line(err)), "")
+		if err := f.Parse(w.set, attributeText(v)); err != nil {
+			diags.AddAttributeError(at, fmt.Sprintf("%s %.100q: %s", f.Name, attributeText(v), errorText(err)), "")
 		}
 	}
 	return w
 }
 
-// less are the settings of now that are inherited in next.
-func less(now, next *v1.PolicySettings) (unset []string) {
+// removedSettings are the settings of now that are inherited in next.
+func removedSettings(now, next *v1.PolicySettings) (unset []string) {
 	for _, f := range settings.All {
 		if f.IsSet(now) && !f.IsSet(next) {
 			unset = append(unset, f.Name)
@@ -160,7 +160,7 @@ func less(now, next *v1.PolicySettings) (unset []string) {
 
 // ValidateConfig implements resource.ResourceWithValidateConfig.
 func (*policy) ValidateConfig(ctx context.Context, req resource.ValidateConfigRequest, resp *resource.ValidateConfigResponse) {
-	read(ctx, req.Config, &resp.Diagnostics)
+	readPolicyModel(ctx, req.Config, &resp.Diagnostics)
 }
 
 // ModifyPlan implements resource.ResourceWithModifyPlan: it refuses what the apply would, and tells what would be lost.
@@ -172,67 +172,67 @@ func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest,
 	if !req.State.Raw.IsNull() {
 		var name types.String
 		diags.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...)
-		p.cluster.manages("policy", name.ValueString())
+		p.cluster.markManaged("policy", name.ValueString())
 	}
 	if req.Plan.Raw.Equal(req.State.Raw) {
 		return
 	}
-	now := wanted{set: &v1.PolicySettings{}}
+	now := policyModel{set: &v1.PolicySettings{}}
 	if !req.State.Raw.IsNull() {
-		now = read(ctx, req.State, diags)
+		now = readPolicyModel(ctx, req.State, diags)
 	}
 	if req.Plan.Raw.IsNull() {
-		if now.name.ValueString() == always {
+		if now.name.ValueString() == defaultPolicy {
 			diags.AddWarning("policy \"default\" always exists: Terraform forgets it, and it stays as it is", "")
 		}
 		return
 	}
-	next := read(ctx, req.Plan, diags)
+	next := readPolicyModel(ctx, req.Plan, diags)
 	if diags.HasError() || next.name.IsUnknown() {
 		return
 	}
 	if !next.name.Equal(now.name) {
 		now.set = &v1.PolicySettings{}
-		if p.cluster.replaces("policy", next.name.ValueString()) {
+		if p.cluster.isManaged("policy", next.name.ValueString()) {
 			return // by one of the same name, which then changes nothing or is refused, as topics are bound to it
 		}
 		if !p.planCreate(ctx, next.name.ValueString(), diags) {
 			return
 		}
 	}
-	if p.tooOld(ctx, next.set, diags); diags.HasError() {
+	if p.rejectUnsupportedSettings(ctx, next.set, diags); diags.HasError() {
 		return
 	}
 	call := &v1.PreviewPolicyRequest{Name: next.name.ValueString(), Create: !next.name.Equal(now.name)}
 	if next.unknown {
-		p.cluster.changed(call)
+		p.cluster.recordPlannedChange(call)
 		diags.AddWarning(fmt.Sprintf("policy %s has settings that are known after the apply: whether they are valid, and what they delete, is left out", next.name), "")
 		return
 	}
-	call.Settings, call.Unset = next.set, less(now.set, next.set)
-	p.cluster.changed(call)
-	effect, err := ask(ctx, p.cluster, callTimeout, "preview policy", func(ctx context.Context) (*v1.PreviewPolicyResponse, error) {
+	call.Settings, call.Unset = next.set, removedSettings(now.set, next.set)
+	p.cluster.recordPlannedChange(call)
+	effect, err := callWithRetry(ctx, p.cluster, callTimeout, "preview policy", func(ctx context.Context) (*v1.PreviewPolicyResponse, error) {
 		return p.cluster.Admin().PreviewPolicy(ctx, call)
 	})
 	switch {
-	case call.Create && reason(err) == v1.Reason_POLICY_NOT_FOUND: // by a broker that is older than this field of the request
+	case call.Create && reasonOf(err) == v1.Reason_POLICY_NOT_FOUND: // by a broker that is older than this field of the request
 	case err != nil:
-		blame(err, diags)
+		addSettingErrors(err, diags)
 	default:
-		tellLoss(diags, fmt.Sprintf("the change of policy %s", next.name), effect.GetTopics())
+		warnOfDataLoss(diags, fmt.Sprintf("the change of policy %s", next.name), effect.GetTopics())
 	}
 }
 
 // planCreate sees whether a name is free. False: it is not, or no broker answers.
 func (p *policy) planCreate(ctx context.Context, name string, diags *diag.Diagnostics) bool {
-	_, answered, err := planned(ctx, p.cluster, diags, "describe policy", func(ctx context.Context) (*v1.Policy, error) { return p.describe(ctx, name) })
+	_, answered, err := callIfReachable(ctx, p.cluster, diags, "describe policy", func(ctx context.Context) (*v1.Policy, error) { return p.describe(ctx, name) })
 	switch {
 	case !answered:
 		return false
-	case reason(err) == v1.Reason_POLICY_NOT_FOUND:
+	case reasonOf(err) == v1.Reason_POLICY_NOT_FOUND:
 		return true
 	case err != nil:
-		diags.AddError(line(err), "")
+		diags.AddError(errorText(err), "")
 	default:
 		diags.AddAttributeError(path.Root("name"), fmt.Sprintf("name %q: there is a policy of that name: import it, or take another name", name), "")
 	}
@@ -245,11 +245,11 @@ func (p *policy) describe(ctx context.Context, name string) (*v1.Policy, error) 
 	return resp.GetPolicy(), err
 }
 
-// tooOld refuses settings that the broker would pass over in silence, because it is older than they are.
-func (p *policy) tooOld(ctx context.Context, set *v1.PolicySettings, diags *diag.Diagnostics) {
-	known, err := ask(ctx, p.cluster, callTimeout, "describe policy", func(ctx context.Context) (*v1.Policy, error) { return p.describe(ctx, always) })
+// rejectUnsupportedSettings refuses settings that the broker would pass over in silence, because it is older than they are.
+func (p *policy) rejectUnsupportedSettings(ctx context.Context, set *v1.PolicySettings, diags *diag.Diagnostics) {
+	known, err := callWithRetry(ctx, p.cluster, callTimeout, "describe policy", func(ctx context.Context) (*v1.Policy, error) { return p.describe(ctx, defaultPolicy) })
 	if err != nil {
-		diags.AddError(line(err), "")
+		diags.AddError(errorText(err), "")
 		return
 	}
 	for _, f := range settings.All {
@@ -260,9 +260,9 @@ func (p *policy) tooOld(ctx context.Context, set *v1.PolicySettings, diags *diag
 	}
 }
 
-// blame puts each fault of a policy that is refused on the attribute that it names first.
-func blame(err error, diags *diag.Diagnostics) {
-	text, blamed := line(err), false
+// addSettingErrors puts each fault of a policy that is refused on the attribute that it names first.
+func addSettingErrors(err error, diags *diag.Diagnostics) {
+	text, blamed := errorText(err), false
 	for part := range strings.SplitSeq(text, "; ") {
 		name, at := "", len(part)
 		for _, f := range settings.All {
@@ -282,19 +282,19 @@ func blame(err error, diags *diag.Diagnostics) {
 
 // Create implements resource.Resource.
 func (p *policy) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
-	next := read(ctx, req.Plan, &resp.Diagnostics)
-	if p.tooOld(ctx, next.set, &resp.Diagnostics); resp.Diagnostics.HasError() {
+	next := readPolicyModel(ctx, req.Plan, &resp.Diagnostics)
+	if p.rejectUnsupportedSettings(ctx, next.set, &resp.Diagnostics); resp.Diagnostics.HasError() {
 		return
 	}
 	call := &v1.CreatePolicyRequest{Name: next.name.ValueString(), Settings: next.set, Nonce: rand.Text()}
-	_, err := ask(ctx, p.cluster, callTimeout, "create policy", func(ctx context.Context) (*v1.CreatePolicyResponse, error) {
+	_, err := callWithRetry(ctx, p.cluster, callTimeout, "create policy", func(ctx context.Context) (*v1.CreatePolicyResponse, error) {
 		return p.cluster.Admin().CreatePolicy(ctx, call)
 	})
 	if err != nil {
-		blame(err, &resp.Diagnostics)
+		addSettingErrors(err, &resp.Diagnostics)
 		return
 	}
-	p.cluster.applied(call.GetName())
+	p.cluster.clearPlannedChange(call.GetName())
 	resp.State.Raw = req.Plan.Raw // nothing of a policy is computed
 }
 
@@ -304,20 +304,20 @@ func (p *policy) Read(ctx context.Context, req resource.ReadRequest, resp *resou
 	if resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...); resp.Diagnostics.HasError() {
 		return
 	}
-	found, err := ask(ctx, p.cluster, callTimeout, "describe policy", func(ctx context.Context) (*v1.Policy, error) { return p.describe(ctx, name.ValueString()) })
-	if reason(err) == v1.Reason_POLICY_NOT_FOUND {
+	found, err := callWithRetry(ctx, p.cluster, callTimeout, "describe policy", func(ctx context.Context) (*v1.Policy, error) { return p.describe(ctx, name.ValueString()) })
+	if reasonOf(err) == v1.Reason_POLICY_NOT_FOUND {
 		resp.State.RemoveResource(ctx)
 		return
 	}
 	if err != nil {
-		resp.Diagnostics.AddError(line(err), "")
+		resp.Diagnostics.AddError(errorText(err), "")
 		return
 	}
-	p.cluster.manages("policy", name.ValueString())
+	p.cluster.markManaged("policy", name.ValueString())
 	for _, f := range settings.All {
 		var v attr.Value
 		resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root(f.Name), &v)...)
-		if set := f.IsSet(found.GetSettings()); v == nil || v.IsNull() == set || set && !same(f, word(v), f.Text(found.GetSettings())) {
+		if set := f.IsSet(found.GetSettings()); v == nil || v.IsNull() == set || set && !isEquivalent(f, attributeText(v), f.Text(found.GetSettings())) {
 			resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root(f.Name), settingValue(f, found.GetSettings()))...)
 		}
 	}
@@ -325,39 +325,39 @@ func (p *policy) Read(ctx context.Context, req resource.ReadRequest, resp *resou
 
 // Update implements resource.Resource.
 func (p *policy) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
-	now, next := read(ctx, req.State, &resp.Diagnostics), read(ctx, req.Plan, &resp.Diagnostics)
-	if p.tooOld(ctx, next.set, &resp.Diagnostics); resp.Diagnostics.HasError() {
+	now, next := readPolicyModel(ctx, req.State, &resp.Diagnostics), readPolicyModel(ctx, req.Plan, &resp.Diagnostics)
+	if p.rejectUnsupportedSettings(ctx, next.set, &resp.Diagnostics); resp.Diagnostics.HasError() {
 		return
 	}
-	call := &v1.UpdatePolicyRequest{Name: next.name.ValueString(), Settings: next.set, Unset: less(now.set, next.set)}
-	_, err := ask(ctx, p.cluster, callTimeout, "update policy", func(ctx context.Context) (*v1.UpdatePolicyResponse, error) {
+	call := &v1.UpdatePolicyRequest{Name: next.name.ValueString(), Settings: next.set, Unset: removedSettings(now.set, next.set)}
+	_, err := callWithRetry(ctx, p.cluster, callTimeout, "update policy", func(ctx context.Context) (*v1.UpdatePolicyResponse, error) {
 		return p.cluster.Admin().UpdatePolicy(ctx, call)
 	})
 	if err != nil {
-		blame(err, &resp.Diagnostics)
+		addSettingErrors(err, &resp.Diagnostics)
 		return
 	}
-	p.cluster.applied(call.GetName())
+	p.cluster.clearPlannedChange(call.GetName())
 	resp.State.Raw = req.Plan.Raw
 }
 
 // Delete implements resource.Resource.
 func (p *policy) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var name types.String
-	if resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...); resp.Diagnostics.HasError() || name.ValueString() == always {
+	if resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...); resp.Diagnostics.HasError() || name.ValueString() == defaultPolicy {
 		return
 	}
-	_, err := ask(ctx, p.cluster, callTimeout, "delete policy", func(ctx context.Context) (*v1.DeletePolicyResponse, error) {
+	_, err := callWithRetry(ctx, p.cluster, callTimeout, "delete policy", func(ctx context.Context) (*v1.DeletePolicyResponse, error) {
 		return p.cluster.Admin().DeletePolicy(ctx, &v1.DeletePolicyRequest{Name: name.ValueString()})
 	})
-	switch reason(err) {
+	switch reasonOf(err) {
 	case v1.Reason_POLICY_NOT_FOUND:
 	case v1.Reason_CONFLICT:
-		resp.Diagnostics.AddError(line(err)+": bind them to another policy, apply that, and remove this one after it. To do both at once, or to rename it, set lifecycle { create_before_destroy = true } "+
+		resp.Diagnostics.AddError(errorText(err)+": bind them to another policy, apply that, and remove this one after it. To do both at once, or to rename it, set lifecycle { create_before_destroy = true } "+
 			"and apply that first. If the topics go, too, let them refer to it, as in policy = malachi_storage_policy.week.name", "")
 	default:
 		if err != nil {
-			resp.Diagnostics.AddError(line(err), "")
+			resp.Diagnostics.AddError(errorText(err), "")
 		}
 	}
 }

@@ -54,7 +54,7 @@ func (malachi) Configure(ctx context.Context, req provider.ConfigureRequest, res
 	}
 	c := &cluster{}
 	if server.IsUnknown() || ca.IsUnknown() {
-		c.silent = "server or tls_ca of the provider block is known after the apply"
+		c.offlineReason = "server or tls_ca of the provider block is known after the apply"
 	} else if attribute, err := c.open(server, ca); err != nil {
 		resp.Diagnostics.AddAttributeError(path.Root(attribute), err.Error(), "")
 	}

@@ -59,7 +59,7 @@ func (*topic) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 				Description: "Free text for people and tools."},
 			"deletion_protection": schema.BoolAttribute{Optional: true, Computed: true, Default: booldefault.StaticBool(true),
 				Description: "Refuses to delete the topic, whoever asks. To delete it, set this to false and apply that first. Without it, a topic is protected."},
-			"policy": schema.StringAttribute{Optional: true, Computed: true, Default: stringdefault.StaticString(always), Validators: []validator.String{rule(metadata.ValidPolicyName)},
+			"policy": schema.StringAttribute{Optional: true, Computed: true, Default: stringdefault.StaticString(defaultPolicy), Validators: []validator.String{rule(metadata.ValidPolicyName)},
 				Description: "Name of the policy that says how it is kept. Without it, `default`."},
 			"uid":         schema.StringAttribute{Computed: true, PlanModifiers: kept, Description: "Tells it from others that have had its name."},
 			"create_time": schema.StringAttribute{Computed: true, PlanModifiers: kept, Description: "When it was created."},
@@ -75,7 +75,7 @@ func (*topic) ValidateConfig(ctx context.Context, req resource.ValidateConfigReq
 	resp.Diagnostics.Append(req.Config.GetAttribute(ctx, path.Root("ranges"), &ranges)...)
 	if !ranges.IsNull() && !ranges.IsUnknown() {
 		if err := metadata.ValidRanges(ranges.ValueInt64()); err != nil {
-			resp.Diagnostics.AddAttributeError(path.Root("ranges"), line(err), "")
+			resp.Diagnostics.AddAttributeError(path.Root("ranges"), errorText(err), "")
 		}
 	}
 	known := map[string]string{}
@@ -87,7 +87,7 @@ func (*topic) ValidateConfig(ctx context.Context, req resource.ValidateConfigReq
 		}
 	}
 	if err := metadata.ValidLabels(known); err != nil {
-		resp.Diagnostics.AddAttributeError(path.Root("labels"), "labels: "+line(err), "")
+		resp.Diagnostics.AddAttributeError(path.Root("labels"), "labels: "+errorText(err), "")
 	}
 }
 
@@ -105,7 +105,7 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 		return
 	}
 	if !create {
-		t.cluster.manages("topic", now.Name.ValueString())
+		t.cluster.markManaged("topic", now.Name.ValueString())
 	}
 	switch {
 	case create:
@@ -126,38 +126,38 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 
 // planRanges refuses what a broker would pass over in silence, because it is older than splits, and what the cluster's level lacks.
 func (t *topic) planRanges(ctx context.Context, name string, ranges types.Int64, diags *diag.Diagnostics) {
-	found, err := ask(ctx, t.cluster, callTimeout, "describe topic", func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
+	found, err := callWithRetry(ctx, t.cluster, callTimeout, "describe topic", func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
 	if err != nil {
-		diags.AddError(line(err), "")
+		diags.AddError(errorText(err), "")
 	} else if found.GetTopic().GetActiveRanges() == 0 {
 		diags.AddAttributeError(path.Root("ranges"), fmt.Sprintf("ranges %s: the broker at %s cannot change the ranges of a topic, as it is older than the provider: upgrade it, or leave them at %d",
 			ranges, t.cluster.servers, found.GetTopic().GetInitialRanges()), "")
 	} else {
-		t.cluster.needs(ctx, metadata.LevelReplace, diags)
+		t.cluster.requireLevel(ctx, metadata.LevelReplace, diags)
 	}
 }
 
 func (t *topic) planCreate(ctx context.Context, next topicModel, diags *diag.Diagnostics) {
 	if n := next.Ranges; !n.IsNull() && !n.IsUnknown() {
 		if err := metadata.ValidInitialRanges(int(n.ValueInt64())); err != nil {
-			diags.AddAttributeError(path.Root("ranges"), strings.TrimPrefix(line(err), "initial_"), "")
+			diags.AddAttributeError(path.Root("ranges"), strings.TrimPrefix(errorText(err), "initial_"), "")
 		}
 	}
 	if next.Name.IsUnknown() {
 		return
 	}
 	name := next.Name.ValueString()
-	if t.cluster.replaces("topic", name) {
+	if t.cluster.isManaged("topic", name) {
 		t.planDelete(ctx, name, "; if Terraform calls it tainted, run terraform untaint instead; if two resources have this name, give one of them another", diags)
 		return
 	}
-	_, answered, err := planned(ctx, t.cluster, diags, "describe topic", func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
+	_, answered, err := callIfReachable(ctx, t.cluster, diags, "describe topic", func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
 	switch {
 	case !answered:
-	case reason(err) == v1.Reason_TOPIC_NOT_FOUND:
+	case reasonOf(err) == v1.Reason_TOPIC_NOT_FOUND:
 		t.planPolicy(ctx, next.Policy, diags)
 	case err != nil:
-		diags.AddError(line(err), "")
+		diags.AddError(errorText(err), "")
 	default:
 		diags.AddAttributeError(path.Root("name"), fmt.Sprintf("name %q: there is a topic of that name: import it, or take another name", name), "")
 	}
@@ -165,29 +165,29 @@ func (t *topic) planCreate(ctx context.Context, next topicModel, diags *diag.Dia
 
 // planPolicy tells of a policy that is neither there nor planned already. The apply may come to it before the topic all the same.
 func (t *topic) planPolicy(ctx context.Context, name types.String, diags *diag.Diagnostics) {
-	if name.IsUnknown() || name.ValueString() == always || t.cluster.change(name.ValueString()).GetCreate() {
+	if name.IsUnknown() || name.ValueString() == defaultPolicy || t.cluster.plannedChange(name.ValueString()).GetCreate() {
 		return
 	}
-	_, _, err := planned(ctx, t.cluster, diags, "describe policy", func(ctx context.Context) (*v1.DescribePolicyResponse, error) {
+	_, _, err := callIfReachable(ctx, t.cluster, diags, "describe policy", func(ctx context.Context) (*v1.DescribePolicyResponse, error) {
 		return t.cluster.Admin().DescribePolicy(ctx, &v1.DescribePolicyRequest{Name: name.ValueString()})
 	})
-	if reason(err) == v1.Reason_POLICY_NOT_FOUND {
+	if reasonOf(err) == v1.Reason_POLICY_NOT_FOUND {
 		diags.AddAttributeWarning(path.Root("policy"), fmt.Sprintf("policy %s is not there yet: %s", name, hints[v1.Reason_POLICY_NOT_FOUND]), "")
 	}
 }
 
 // planDelete is for a topic that goes, or is replaced by another one. How else it may have come to that is said where it is protected.
 func (t *topic) planDelete(ctx context.Context, name, otherwise string, diags *diag.Diagnostics) {
-	found, err := ask(ctx, t.cluster, callTimeout, "describe topic", func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
-	if reason(err) == v1.Reason_TOPIC_NOT_FOUND {
+	found, err := callWithRetry(ctx, t.cluster, callTimeout, "describe topic", func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
+	if reasonOf(err) == v1.Reason_TOPIC_NOT_FOUND {
 		return
 	}
 	if err != nil {
-		diags.AddError(line(err), "")
+		diags.AddError(errorText(err), "")
 		return
 	}
 	records := ""
-	if n := recordsOf(found); n > 0 {
+	if n := countRecords(found); n > 0 {
 		records = fmt.Sprintf(" with %d records", n)
 	}
 	if found.GetTopic().GetDeletionProtection() {
@@ -197,8 +197,8 @@ func (t *topic) planDelete(ctx context.Context, name, otherwise string, diags *d
 	}
 }
 
-// recordsOf is how many records a topic has. Offsets that hold none count, too.
-func recordsOf(d *v1.DescribeTopicResponse) (n uint64) {
+// countRecords is how many records a topic has. Offsets that hold none count, too.
+func countRecords(d *v1.DescribeTopicResponse) (n uint64) {
 	for _, r := range d.GetRanges() {
 		n += max(r.GetCommittedEnd(), r.GetSealedEnd(), r.GetStart()) - r.GetStart()
 	}
@@ -206,18 +206,18 @@ func recordsOf(d *v1.DescribeTopicResponse) (n uint64) {
 }
 
 func (t *topic) planBind(ctx context.Context, name, policy string, diags *diag.Diagnostics) {
-	call := t.cluster.change(policy)
+	call := t.cluster.plannedChange(policy)
 	call.Topic = name
-	resp, err := ask(ctx, t.cluster, callTimeout, "preview policy", func(ctx context.Context) (*v1.PreviewPolicyResponse, error) {
+	resp, err := callWithRetry(ctx, t.cluster, callTimeout, "preview policy", func(ctx context.Context) (*v1.PreviewPolicyResponse, error) {
 		return t.cluster.Admin().PreviewPolicy(ctx, call)
 	})
 	switch {
-	case reason(err) == v1.Reason_POLICY_NOT_FOUND:
+	case reasonOf(err) == v1.Reason_POLICY_NOT_FOUND:
 		diags.AddAttributeWarning(path.Root("policy"), fmt.Sprintf("policy %q is not there yet: what it deletes of topic %s cannot be told. If Terraform creates it, refer to it, as in policy = malachi_storage_policy.week.name", policy, name), "")
 	case err != nil:
-		diags.AddAttributeError(path.Root("policy"), line(err), "")
+		diags.AddAttributeError(path.Root("policy"), errorText(err), "")
 	default:
-		tellLoss(diags, fmt.Sprintf("policy %q", policy), resp.GetTopics())
+		warnOfDataLoss(diags, fmt.Sprintf("policy %q", policy), resp.GetTopics())
 	}
 }
 
@@ -237,19 +237,19 @@ func (t *topic) Create(ctx context.Context, req resource.CreateRequest, resp *re
 	}
 	call := &v1.CreateTopicRequest{Name: m.Name.ValueString(), InitialRanges: int32(m.Ranges.ValueInt64()), Labels: labels,
 		DeletionProtection: m.DeletionProtection.ValueBool(), Policy: m.Policy.ValueString(), Nonce: rand.Text()}
-	made, err := ask(ctx, t.cluster, callTimeout, "create topic", func(ctx context.Context) (*v1.CreateTopicResponse, error) {
+	made, err := callWithRetry(ctx, t.cluster, callTimeout, "create topic", func(ctx context.Context) (*v1.CreateTopicResponse, error) {
 		return t.cluster.Admin().CreateTopic(ctx, call)
 	})
 	if err != nil {
-		resp.Diagnostics.AddError(line(err), "")
+		resp.Diagnostics.AddError(errorText(err), "")
 		return
 	}
-	m.take(made.GetTopic())
+	m.setFromTopic(made.GetTopic())
 	resp.Diagnostics.Append(resp.State.Set(ctx, m)...)
 }
 
-// take fills in what the broker says.
-func (m *topicModel) take(t *v1.Topic) {
+// setFromTopic fills in what the broker says.
+func (m *topicModel) setFromTopic(t *v1.Topic) {
 	labels := map[string]attr.Value{}
 	for k, v := range t.GetLabels() {
 		labels[k] = types.StringValue(v)
@@ -275,17 +275,17 @@ func (t *topic) Read(ctx context.Context, req resource.ReadRequest, resp *resour
 		return
 	}
 	// One range is enough: the page bounds what a topic with thousands of them costs.
-	found, err := ask(ctx, t.cluster, callTimeout, "describe topic", func(ctx context.Context) (*v1.DescribeTopicResponse, error) {
+	found, err := callWithRetry(ctx, t.cluster, callTimeout, "describe topic", func(ctx context.Context) (*v1.DescribeTopicResponse, error) {
 		return t.cluster.Admin().DescribeTopic(ctx, &v1.DescribeTopicRequest{Name: m.Name.ValueString(), Page: &v1.PageRequest{PageSize: 1}})
 	})
 	switch {
-	case reason(err) == v1.Reason_TOPIC_NOT_FOUND:
+	case reasonOf(err) == v1.Reason_TOPIC_NOT_FOUND:
 		resp.State.RemoveResource(ctx)
 	case err != nil:
-		resp.Diagnostics.AddError(line(err), "")
+		resp.Diagnostics.AddError(errorText(err), "")
 	default:
-		t.cluster.manages("topic", m.Name.ValueString())
-		m.take(found.GetTopic())
+		t.cluster.markManaged("topic", m.Name.ValueString())
+		m.setFromTopic(found.GetTopic())
 		if has := rangesOf(found.GetTopic()); has.ValueInt64() < m.Ranges.ValueInt64() { // more is what its load has made, and no drift
 			m.Ranges = has
 		}
@@ -317,14 +317,14 @@ func (t *topic) Update(ctx context.Context, req resource.UpdateRequest, resp *re
 		n := int32(next.Ranges.ValueInt64())
 		call.Ranges, most = &n, longCall
 	}
-	done, err := ask(ctx, t.cluster, most, "update topic", func(ctx context.Context) (*v1.UpdateTopicResponse, error) {
+	done, err := callWithRetry(ctx, t.cluster, most, "update topic", func(ctx context.Context) (*v1.UpdateTopicResponse, error) {
 		return t.cluster.Admin().UpdateTopic(ctx, call)
 	})
 	if err != nil {
-		resp.Diagnostics.AddError(line(err), "")
+		resp.Diagnostics.AddError(errorText(err), "")
 		return
 	}
-	next.take(done.GetTopic())
+	next.setFromTopic(done.GetTopic())
 	resp.Diagnostics.Append(resp.State.Set(ctx, next)...)
 }
 
@@ -334,10 +334,10 @@ func (t *topic) Delete(ctx context.Context, req resource.DeleteRequest, resp *re
 	if resp.Diagnostics.Append(req.State.Get(ctx, &m)...); resp.Diagnostics.HasError() {
 		return
 	}
-	_, err := ask(ctx, t.cluster, callTimeout, "delete topic", func(ctx context.Context) (*v1.DeleteTopicResponse, error) {
+	_, err := callWithRetry(ctx, t.cluster, callTimeout, "delete topic", func(ctx context.Context) (*v1.DeleteTopicResponse, error) {
 		return t.cluster.Admin().DeleteTopic(ctx, &v1.DeleteTopicRequest{Name: m.Name.ValueString(), Uid: m.UID.ValueString()})
 	})
-	if err != nil && reason(err) != v1.Reason_TOPIC_NOT_FOUND {
-		resp.Diagnostics.AddError(line(err), "")
+	if err != nil && reasonOf(err) != v1.Reason_TOPIC_NOT_FOUND {
+		resp.Diagnostics.AddError(errorText(err), "")
 	}
 }

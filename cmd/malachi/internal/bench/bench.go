@@ -34,8 +34,8 @@ type Bench struct {
 	refused atomic.Int64
 	// open gives a reader of a topic. A test of the checker puts a liar in its place.
 	open func(topic string, cfg client.ConsumeConfig) (reader, error)
-	// written, if not nil, is told when each record that the SDK has sent was due, and acknowledged. It runs on many goroutines.
-	written func(due, at time.Time)
+	// onAck, if not nil, is told when each record that the SDK has sent was due, and acknowledged. It runs on many goroutines.
+	onAck func(due, at time.Time)
 }
 
 // New prepares a run; it does no I/O. Errors: those of Config.Validate.
@@ -91,9 +91,9 @@ func (b *Bench) measure(ctx context.Context, r *Report) error {
 	if err := b.warmUp(ctx); err != nil {
 		return fmt.Errorf("warm up: %w", err)
 	}
-	warm := b.total()
+	warm := b.totalSent()
 	readers, stop := b.startConsumers(ctx)
-	before, err := b.sample(ctx)
+	before, err := b.readCounters(ctx)
 	if err != nil {
 		return errors.Join(err, stop())
 	}
@@ -103,14 +103,14 @@ func (b *Bench) measure(ctx context.Context, r *Report) error {
 	if err != nil {
 		return errors.Join(fmt.Errorf("produce: %w", err), stop())
 	}
-	after, err := b.sample(ctx)
+	after, err := b.readCounters(ctx)
 	if err = errors.Join(err, stop()); err != nil {
 		return err
 	}
-	sent := b.total()
-	r.written(tally{sent.records - warm.records, sent.bytes - warm.bytes, 0}, took, latency)
+	sent := b.totalSent()
+	r.setWriteResults(tally{sent.records - warm.records, sent.bytes - warm.bytes, 0}, took, latency)
 	r.Refused = b.refused.Load()
-	r.used(before, after, took)
+	r.setUsage(before, after, took)
 	if err := b.verify(ctx, r, readers); err != nil {
 		return fmt.Errorf("verify: %w", err)
 	}
@@ -134,14 +134,14 @@ func (b *Bench) warmUp(ctx context.Context) error {
 	s := b.streams[0]
 	for i, name := range b.topics {
 		at := time.Now()
-		key, value := s.next(i, at)
+		key, value := s.nextRecord(i, at)
 		record := client.Record{Key: key, Value: slices.Clone(value), Time: at}
 		g.Go(func() error { return b.client.Produce(ctx, name, record) })
 	}
 	return g.Wait()
 }
 
-func (b *Bench) total() (t tally) {
+func (b *Bench) totalSent() (t tally) {
 	for _, s := range b.streams {
 		for _, n := range s.sent {
 			t.records += n.records

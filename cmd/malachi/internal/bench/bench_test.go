@@ -193,7 +193,7 @@ func TestFailedCallIsNoMeasurement(t *testing.T) {
 
 func TestSuiteRowsSayWhatWasMet(t *testing.T) {
 	r := &SuiteReport{Rows: []Row{
-		row("a", 90, "MB/s", 100, 0.6, false), row("b", 90, "us", 30, 2, true), {Name: "c", Failure: "FAILED: broken"},
+		newRow("a", 90, "MB/s", 100, 0.6, false), newRow("b", 90, "us", 30, 2, true), {Name: "c", Failure: "FAILED: broken"},
 	}}
 	if !r.Rows[0].Met || r.Rows[1].Met || r.OK() {
 		t.Errorf("rows %+v, ok %t", r.Rows, r.OK())

@@ -30,7 +30,7 @@ type counters struct {
 	server    map[string]float64 // nil if there is no operations port
 }
 
-func (b *Bench) sample(ctx context.Context) (c counters, err error) {
+func (b *Bench) readCounters(ctx context.Context) (c counters, err error) {
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
 		return c, fmt.Errorf("read own CPU time: %w", err)
@@ -39,12 +39,12 @@ func (b *Bench) sample(ctx context.Context) (c counters, err error) {
 	if b.cfg.Ops == "" {
 		return c, nil
 	}
-	c.server, err = metrics(ctx, b.cfg.Ops)
+	c.server, err = scrapeMetrics(ctx, b.cfg.Ops)
 	return c, err
 }
 
-// metrics scrapes a broker: the sum over all label sets, by name.
-func metrics(ctx context.Context, ops string) (_ map[string]float64, err error) {
+// scrapeMetrics scrapes a broker: the sum over all label sets, by name.
+func scrapeMetrics(ctx context.Context, ops string) (_ map[string]float64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, strings.TrimRight(ops, "/")+"/metrics", nil)

@@ -29,7 +29,7 @@ const (
 
 // groupsTarget: how soon a reader at the tail has a record, how long a group's commit takes, and how soon others have the ranges of a member that ends.
 func groupsTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
-	err = s.with(ctx, Three, func(n *Node) error {
+	err = s.withBrokers(ctx, Three, func(n *Node) error {
 		c, err := client.New(client.Config{Servers: []string{n.API}})
 		if err != nil {
 			return err
@@ -100,7 +100,7 @@ func tailRow(ctx context.Context, c *client.Client) (Row, error) {
 		behind[i] = max(got[i].Sub(acked[i]), 0)
 	}
 	slices.Sort(behind)
-	r := row("a reader at the tail behind the acknowledgement, p99", quantile(behind, 99), "ms", 5, 1, true)
+	r := newRow("a reader at the tail behind the acknowledgement, p99", quantile(behind, 99), "ms", 5, 1, true)
 	r.Note = fmt.Sprintf("1,000 records/s; p50 %.2f ms", quantile(behind, 50))
 	return r, nil
 }
@@ -112,7 +112,7 @@ type member struct {
 	ended chan struct{}
 }
 
-func beginMember(ctx context.Context, c *client.Client, got chan<- time.Time) (*member, error) {
+func startMember(ctx context.Context, c *client.Client, got chan<- time.Time) (*member, error) {
 	m, err := c.ConsumeGroup(groupsTopic, "handover", client.GroupConfig{Session: groupSession, From: client.Latest()})
 	if err != nil {
 		return nil, err
@@ -134,8 +134,8 @@ func beginMember(ctx context.Context, c *client.Client, got chan<- time.Time) (*
 	return out, nil
 }
 
-// handover is how long after the end of a member others have had a record of its range.
-func handover(ctx context.Context, c *client.Client, times int, end func(*member) error) (took []time.Duration, err error) {
+// measureRebalances is how long after the end of a member others have had a record of its range.
+func measureRebalances(ctx context.Context, c *client.Client, times int, end func(*member) error) (took []time.Duration, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	var writing sync.WaitGroup
 	defer writing.Wait()
@@ -146,14 +146,14 @@ func handover(ctx context.Context, c *client.Client, times int, end func(*member
 		}
 	})
 	first := make(chan time.Time, 1)
-	reads, err := beginMember(ctx, c, first)
+	reads, err := startMember(ctx, c, first)
 	if err != nil {
 		return nil, err
 	}
 	<-first
 	for range times {
 		next := make(chan time.Time, 1)
-		waits, err := beginMember(ctx, c, next)
+		waits, err := startMember(ctx, c, next)
 		if err != nil {
 			return nil, err
 		}
@@ -176,19 +176,19 @@ func handover(ctx context.Context, c *client.Client, times int, end func(*member
 }
 
 func leaveRow(ctx context.Context, c *client.Client) (Row, error) {
-	took, err := handover(ctx, c, handovers, func(m *member) error { return m.Leave(ctx) })
+	took, err := measureRebalances(ctx, c, handovers, func(m *member) error { return m.Leave(ctx) })
 	if err != nil {
 		return Row{}, err
 	}
-	return row("the ranges of a member that leaves are read again, most", quantile(took, 99), "ms", 200, 1, true), nil
+	return newRow("the ranges of a member that leaves are read again, most", quantile(took, 99), "ms", 200, 1, true), nil
 }
 
 func deathRow(ctx context.Context, c *client.Client) (Row, error) {
-	took, err := handover(ctx, c, 3, func(*member) error { return nil })
+	took, err := measureRebalances(ctx, c, 3, func(*member) error { return nil })
 	if err != nil {
 		return Row{}, err
 	}
-	r := row("the same of one that dies, most", quantile(took, 99), "ms", float64((groupSession + time.Second).Milliseconds()), 1, true)
+	r := newRow("the same of one that dies, most", quantile(took, 99), "ms", float64((groupSession + time.Second).Milliseconds()), 1, true)
 	r.Note = fmt.Sprintf("its session is %s", groupSession)
 	return r, nil
 }
@@ -227,7 +227,7 @@ func commitRow(ctx context.Context, c *client.Client) (Row, error) {
 		return Row{}, err
 	}
 	slices.Sort(took)
-	r := row("a commit, one of 10,000 groups, p99", quantile(took, 99), "ms", 20, 1, true)
+	r := newRow("a commit, one of 10,000 groups, p99", quantile(took, 99), "ms", 20, 1, true)
 	r.Note = fmt.Sprintf("%d at a time; p50 %.1f ms", commitsAtATime, quantile(took, 50))
 	return r, nil
 }

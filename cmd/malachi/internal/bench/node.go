@@ -24,7 +24,7 @@ type Node struct {
 	process.Node
 	dir    string
 	broker *process.Broker
-	said   process.Log
+	stderr process.Log
 }
 
 // Kind says which brokers StartNode starts.
@@ -50,7 +50,7 @@ func StartNode(ctx context.Context, exe, parent string, kind Kind) (_ *Node, err
 	if kind == Three {
 		cmd.Args = append(cmd.Args, "--nodes", "3")
 	}
-	cmd.Stderr = &n.said
+	cmd.Stderr = &n.stderr
 	// Ctrl-C is for us: we stop it ourselves. If we are killed, it ends with us.
 	cmd.SysProcAttr = process.Apart(syscall.SIGKILL)
 	if n.broker, err = process.Start(cmd, filepath.Join(n.dir, "ready.json")); err != nil {
@@ -59,7 +59,7 @@ func StartNode(ctx context.Context, exe, parent string, kind Kind) (_ *Node, err
 	ctx, cancel := context.WithTimeout(ctx, startWithin)
 	defer cancel()
 	if n.Node, err = n.broker.Await(ctx); err != nil {
-		return nil, errors.Join(fmt.Errorf("start broker: %w: %s", err, strings.TrimSpace(n.said.String())), n.Stop())
+		return nil, errors.Join(fmt.Errorf("start broker: %w: %s", err, strings.TrimSpace(n.stderr.String())), n.Stop())
 	}
 	return n, nil
 }
@@ -78,7 +78,7 @@ func (n *Node) Stop() error {
 	select {
 	case <-n.broker.Exited:
 		if end := n.broker.Cmd.ProcessState; !end.Success() {
-			err = errors.Join(err, fmt.Errorf("the broker ended badly: %s: %s", end, strings.TrimSpace(n.said.String())))
+			err = errors.Join(err, fmt.Errorf("the broker ended badly: %s: %s", end, strings.TrimSpace(n.stderr.String())))
 		}
 	case <-patience.C:
 		n.broker.Kill()

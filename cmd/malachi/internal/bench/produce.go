@@ -55,9 +55,9 @@ func (o *recordSender) Flush() {}
 func (o *recordSender) Send(ctx context.Context, _ int, due time.Time, done func(error)) {
 	topic := o.turn % len(o.bench.topics)
 	o.turn++
-	key, value := o.stream.next(topic, due)
+	key, value := o.stream.nextRecord(topic, due)
 	name, record := o.bench.topics[topic], client.Record{Key: key, Value: value, Time: due}
-	if told, then := o.bench.written, done; told != nil {
+	if told, then := o.bench.onAck, done; told != nil {
 		done = func(err error) {
 			told(due, time.Now())
 			then(err)
@@ -104,7 +104,7 @@ func (o *batchSender) Send(ctx context.Context, records int, due time.Time, done
 func (o *batchSender) send(ctx context.Context, topic, records int, at time.Time) error {
 	o.builder.Reset()
 	for range records {
-		key, value := o.stream.next(topic, at)
+		key, value := o.stream.nextRecord(topic, at)
 		if err := o.builder.Add(&batch.Record{Key: key, Value: value, Time: storage.Time(at.UnixNano())}, 0); err != nil {
 			return err
 		}

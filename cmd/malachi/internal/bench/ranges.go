@@ -18,19 +18,19 @@ import (
 // span is a time in which something was under way.
 type span struct{ from, to time.Time }
 
-func (s span) meets(o span) bool { return s.from.Before(o.to) && o.from.Before(s.to) }
+func (s span) overlaps(o span) bool { return s.from.Before(o.to) && o.from.Before(s.to) }
 
 // splitTarget: the longest write while a range is split, or its halves are merged, over many times. A write that is due meanwhile waits until the new ranges take it.
 func splitTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	const busy, perSecond = 40 * time.Second, 1000
-	err = s.with(ctx, Three, func(n *Node) error {
+	err = s.withBrokers(ctx, Three, func(n *Node) error {
 		b, err := New(Config{Server: n.API, Producers: 4, Rate: perSecond, Duration: busy})
 		if err != nil {
 			return err
 		}
 		var mu sync.Mutex
 		var writes, changes []span
-		b.written = func(due, at time.Time) {
+		b.onAck = func(due, at time.Time) {
 			mu.Lock()
 			defer mu.Unlock()
 			writes = append(writes, span{due, at})
@@ -49,7 +49,7 @@ func splitTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 			return fmt.Errorf("%w: %v", errFailed, r.Failures)
 		}
 		during, between := longestWrites(changes, writes)
-		w := row("longest write during a split or merge, p99", quantile(during, 99), "ms", 100, 1, true)
+		w := newRow("longest write during a split or merge, p99", quantile(during, 99), "ms", 100, 1, true)
 		w.Note = fmt.Sprintf("three brokers, %d records/s to the range; %d splits and merges, median %.0f ms, longest %.0f ms; between them p99 %.0f ms", perSecond, len(changes),
 			quantile(during, 50), quantile(during, 100), quantile(between, 99))
 		rows = []Row{w}
@@ -64,12 +64,12 @@ func longestWrites(changes, writes []span) (during, between []time.Duration) {
 	for _, w := range writes {
 		met := false
 		for i, c := range changes {
-			if w.meets(c) {
+			if w.overlaps(c) {
 				met, during[i] = true, max(during[i], w.to.Sub(w.from))
 			}
 		}
 		for i := range between {
-			if !met && w.meets(span{changes[i].to, changes[i+1].from}) {
+			if !met && w.overlaps(span{changes[i].to, changes[i+1].from}) {
 				between[i] = max(between[i], w.to.Sub(w.from))
 			}
 		}
@@ -133,13 +133,13 @@ func splitAndMerge(ctx context.Context, server, topic string, during time.Durati
 func rangesTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	const few, many, settle = 8, 64, 3 * time.Second // the topic before is removed meanwhile
 	rates := map[int][]float64{}
-	err = s.with(ctx, Three, func(n *Node) error {
+	err = s.withBrokers(ctx, Three, func(n *Node) error {
 		for i := range repeats + 1 {
 			for _, ranges := range []int{few, many} {
 				if err := pause.For(ctx, settle); err != nil {
 					return err
 				}
-				r, err := s.bench(ctx, n, Config{Ranges: ranges, Keys: 4096, Duration: 4 * time.Second})
+				r, err := s.runBench(ctx, n, Config{Ranges: ranges, Keys: 4096, Duration: 4 * time.Second})
 				if err != nil {
 					return err
 				}
@@ -153,7 +153,7 @@ func rangesTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	if err != nil {
 		return nil, err
 	}
-	r := row(fmt.Sprintf("1 KiB to a topic of %d ranges", many), middle(rates[many]), "MB/s", middle(rates[few]), 1, false)
+	r := newRow(fmt.Sprintf("1 KiB to a topic of %d ranges", many), median(rates[many]), "MB/s", median(rates[few]), 1, false)
 	r.Runs, r.Note = repeats, fmt.Sprintf("three brokers, 1 producer with the SDK; against %d ranges", few)
 	return []Row{r}, nil
 }

@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	readers = 4                // topics that are read back at once
-	stall   = 30 * time.Second // without a record a read-back has failed
+	readers          = 4                // topics that are read back at once
+	readStallTimeout = 30 * time.Second // without a record a read-back has failed
 )
 
 // reader is a *client.Consumer.
@@ -40,7 +40,7 @@ func (b *Bench) startConsumers(ctx context.Context) (all []*consumer, stop func(
 		for i, name := range b.topics {
 			c := &consumer{topic: name, verifier: newVerifier(i, b.streams), took: load.NewRecorder()}
 			all = append(all, c)
-			g.Go(func() error { return b.follow(ctx, c) })
+			g.Go(func() error { return b.consumeLive(ctx, c) })
 		}
 	}
 	return all, func() error {
@@ -49,15 +49,15 @@ func (b *Bench) startConsumers(ctx context.Context) (all []*consumer, stop func(
 	}
 }
 
-// follow reads until ctx ends.
-func (b *Bench) follow(ctx context.Context, c *consumer) error {
+// consumeLive reads until ctx ends.
+func (b *Bench) consumeLive(ctx context.Context, c *consumer) error {
 	r, err := b.open(c.topic, client.ConsumeConfig{Wait: 5 * time.Second})
 	if err != nil {
 		return err
 	}
 	for rec, err := range r.Records(ctx) {
 		if err == nil {
-			err = c.verifier.record(rec.Key, rec.Value, rec.Time)
+			err = c.verifier.checkRecord(rec.Key, rec.Value, rec.Time)
 			c.took.Record(time.Since(rec.Time))
 		}
 		if ctx.Err() != nil && (err == nil || errors.Is(err, ctx.Err())) {
@@ -105,7 +105,7 @@ func (b *Bench) readBack(ctx context.Context, c *consumer) error {
 	defer cancel()
 	for rec, err := range r.Records(ctx) {
 		if err == nil {
-			err = c.verifier.record(rec.Key, rec.Value, rec.Time)
+			err = c.verifier.checkRecord(rec.Key, rec.Value, rec.Time)
 		}
 		if err != nil {
 			return fmt.Errorf("topic %s: %w", c.topic, err)
@@ -114,7 +114,7 @@ func (b *Bench) readBack(ctx context.Context, c *consumer) error {
 			alive()
 		}
 	}
-	if err := c.verifier.finish(); err != nil {
+	if err := c.verifier.checkComplete(); err != nil {
 		return fmt.Errorf("topic %s: %w", c.topic, err)
 	}
 	return nil
@@ -123,8 +123,8 @@ func (b *Bench) readBack(ctx context.Context, c *consumer) error {
 // watchdog ends a context after a while without a call of alive.
 func watchdog(ctx context.Context) (_ context.Context, alive, cancel func()) {
 	ctx, fail := context.WithCancelCause(ctx)
-	t := time.AfterFunc(stall, func() { fail(fmt.Errorf("nothing came for %s", stall)) })
-	return ctx, func() { t.Reset(stall) }, func() { t.Stop(); fail(nil) }
+	t := time.AfterFunc(readStallTimeout, func() { fail(fmt.Errorf("nothing came for %s", readStallTimeout)) })
+	return ctx, func() { t.Reset(readStallTimeout) }, func() { t.Stop(); fail(nil) }
 }
 
 // readPass reads every topic once more and counts.
@@ -157,5 +157,5 @@ func (b *Bench) readPass(ctx context.Context) (*Rate, error) {
 		sum.records += c.records
 		sum.bytes += c.bytes
 	}
-	return rate(sum, time.Since(began)), err
+	return newRate(sum, time.Since(began)), err
 }

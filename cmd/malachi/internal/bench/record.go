@@ -80,8 +80,8 @@ func newStream(id int, c Config, filler []byte) *stream {
 	return s
 }
 
-// next makes the stream's next record for a topic. The value is overwritten by the following call.
-func (s *stream) next(topic int, at time.Time) (key, value []byte) {
+// nextRecord makes the stream's next record for a topic. The value is overwritten by the following call.
+func (s *stream) nextRecord(topic int, at time.Time) (key, value []byte) {
 	k := s.turn % len(s.keys)
 	s.turn++
 	key, v := s.keys[k], s.value
@@ -118,8 +118,8 @@ func newVerifier(topic int, streams []*stream) *verifier {
 	return v
 }
 
-// record checks one record against its own stamp and its key's order.
-func (v *verifier) record(key, value []byte, at time.Time) error {
+// checkRecord checks one record against its own stamp and its key's order.
+func (v *verifier) checkRecord(key, value []byte, at time.Time) error {
 	if len(value) < stampBytes {
 		return fmt.Errorf("record %d of the reader: value of %d bytes is none of ours", v.got.records, len(value))
 	}
@@ -146,8 +146,8 @@ func (v *verifier) record(key, value []byte, at time.Time) error {
 	return nil
 }
 
-// finish checks that everything written was read. No stream may be writing any more.
-func (v *verifier) finish() error {
+// checkComplete checks that everything written was read. No stream may be writing any more.
+func (v *verifier) checkComplete() error {
 	var faults []error
 	var sent tally
 	for p, s := range v.streams {

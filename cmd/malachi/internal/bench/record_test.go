@@ -26,7 +26,7 @@ func write(n int) ([]*stream, []written) {
 	var out []written
 	for i := range n {
 		at := time.Unix(0, int64(1000+i))
-		k, v := streams[i%2].next(0, at)
+		k, v := streams[i%2].nextRecord(0, at)
 		out = append(out, written{slices.Clone(k), slices.Clone(v), at})
 	}
 	return streams, out
@@ -35,11 +35,11 @@ func write(n int) ([]*stream, []written) {
 func check(streams []*stream, records []written) error {
 	v := newVerifier(0, streams)
 	for _, r := range records {
-		if err := v.record(r.key, r.value, r.at); err != nil {
+		if err := v.checkRecord(r.key, r.value, r.at); err != nil {
 			return err
 		}
 	}
-	return v.finish()
+	return v.checkComplete()
 }
 
 func TestVerifierTakesWhatWasWritten(t *testing.T) {

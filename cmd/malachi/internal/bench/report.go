@@ -40,7 +40,7 @@ type Rate struct {
 	MBps             float64 `json:"MBps"`
 }
 
-func rate(t tally, took time.Duration) *Rate {
+func newRate(t tally, took time.Duration) *Rate {
 	s := took.Seconds()
 	return &Rate{Records: t.records, Bytes: t.bytes, Seconds: s, RecordsPerSecond: float64(t.records) / s, MBps: float64(t.bytes) / s / 1e6}
 }
@@ -65,13 +65,13 @@ func (r *Report) fail(err error) {
 // OK reports whether nothing failed.
 func (r *Report) OK() bool { return r.Outcome == "ok" && len(r.Failures) == 0 }
 
-func (r *Report) written(t tally, took time.Duration, latency *load.Latency) {
+func (r *Report) setWriteResults(t tally, took time.Duration, latency *load.Latency) {
 	r.Outcome = "ok"
-	r.Written = rate(t, took)
+	r.Written = newRate(t, took)
 	r.Latency = latency
 }
 
-func (r *Report) used(before, after counters, took time.Duration) {
+func (r *Report) setUsage(before, after counters, took time.Duration) {
 	u := &Usage{ClientCPUSeconds: after.clientCPU - before.clientCPU}
 	if after.server != nil {
 		d := func(name string) float64 { return after.server[name] - before.server[name] }
@@ -95,7 +95,7 @@ func (r *Report) Table(to io.Writer) error {
 			line("", "%s", f)
 		}
 	} else {
-		r.figures(line)
+		r.printFigures(line)
 	}
 	if f := r.Floor; f != nil {
 		line("floor: barrier", "%s p50 for 4 KiB (direct: %t)", f.Barrier.Round(time.Microsecond), f.Direct)
@@ -109,7 +109,7 @@ func (r *Report) Table(to io.Writer) error {
 	return w.Flush()
 }
 
-func (r *Report) figures(line func(name, format string, args ...any)) {
+func (r *Report) printFigures(line func(name, format string, args ...any)) {
 	c := r.Config
 	how := "batched by the SDK"
 	if c.Batch > 0 {

@@ -132,21 +132,21 @@ func (r *SuiteReport) Table(to io.Writer) error {
 		if !x.Met {
 			met = "MISSED"
 		}
-		fmt.Fprintf(w, "%s\t%s %s\t%s\t%.2f\t%s %.2f\t%s\t%d\t%s\n", x.Name, figure(x.Measured), x.Unit, figure(x.Reference), x.Ratio, want, x.Target, met,
+		fmt.Fprintf(w, "%s\t%s %s\t%s\t%.2f\t%s %.2f\t%s\t%d\t%s\n", x.Name, formatFigure(x.Measured), x.Unit, formatFigure(x.Reference), x.Ratio, want, x.Target, met,
 			x.Runs, x.Note)
 	}
 	return w.Flush()
 }
 
-func figure(v float64) string {
+func formatFigure(v float64) string {
 	if v >= 1000 {
 		return fmt.Sprintf("%.0f", v)
 	}
 	return fmt.Sprintf("%.4g", v)
 }
 
-// row holds a figure against a reference.
-func row(name string, measured float64, unit string, reference, target float64, atMost bool) Row {
+// newRow holds a figure against a reference.
+func newRow(name string, measured float64, unit string, reference, target float64, atMost bool) Row {
 	r := Row{Name: name, Measured: measured, Unit: unit, Reference: reference, Ratio: measured / reference, Target: target, AtMost: atMost, Runs: 1}
 	r.Met = r.Ratio >= target
 	if atMost {
@@ -157,10 +157,10 @@ func row(name string, measured float64, unit string, reference, target float64, 
 
 // withNode runs f with a broker of its own.
 func (s *Suite) withNode(ctx context.Context, f func(*Node) error) error {
-	return s.with(ctx, Single, f)
+	return s.withBrokers(ctx, Single, f)
 }
 
-func (s *Suite) with(ctx context.Context, kind Kind, f func(*Node) error) error {
+func (s *Suite) withBrokers(ctx context.Context, kind Kind, f func(*Node) error) error {
 	n, err := StartNode(ctx, s.Exe, s.Dir, kind)
 	if err != nil {
 		return err
@@ -168,8 +168,8 @@ func (s *Suite) with(ctx context.Context, kind Kind, f func(*Node) error) error 
 	return errors.Join(f(n), n.Stop())
 }
 
-// bench makes one run; a failed one is an error.
-func (s *Suite) bench(ctx context.Context, n *Node, c Config) (*Report, error) {
+// runBench makes one run; a failed one is an error.
+func (s *Suite) runBench(ctx context.Context, n *Node, c Config) (*Report, error) {
 	c.Server, c.Ops = n.API, n.Ops
 	b, err := New(c)
 	if err != nil {
@@ -185,7 +185,7 @@ func (s *Suite) bench(ctx context.Context, n *Node, c Config) (*Report, error) {
 	return r, nil
 }
 
-func middle(v []float64) float64 {
+func median(v []float64) float64 {
 	v = slices.Clone(v)
 	slices.Sort(v)
 	return v[len(v)/2]

@@ -10,8 +10,8 @@ import (
 )
 
 const (
-	repeats    = 3
-	batchesOut = 32 // explicit batches under way
+	repeats         = 3
+	batchesInFlight = 32 // explicit batches under way
 )
 
 // latencyTarget: one producer, one record at a time. Floor and run take turns, so that both meet the same neighbours.
@@ -23,7 +23,7 @@ func latencyTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 			if err != nil {
 				return err
 			}
-			r, err := s.bench(ctx, n, Config{InFlight: 1, Duration: 3 * time.Second})
+			r, err := s.runBench(ctx, n, Config{InFlight: 1, Duration: 3 * time.Second})
 			if err != nil {
 				return err
 			}
@@ -35,21 +35,21 @@ func latencyTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	if err != nil {
 		return nil, err
 	}
-	r := row("one record at a time, p50", middle(p50), "us", middle(floors), 2, true)
-	r.Ratio, r.Runs = middle(ratios), repeats
+	r := newRow("one record at a time, p50", median(p50), "us", median(floors), 2, true)
+	r.Ratio, r.Runs = median(ratios), repeats
 	r.Met = r.Ratio <= r.Target
 	r.Note = "1 KiB, SDK; against barrier + round trip measured just before each run"
 	return []Row{r}, nil
 }
 
-// steady makes a run that is thrown away, so that the journal's files have been written once, and then the runs that count.
-func (s *Suite) steady(ctx context.Context, n *Node, first, c Config) (out []*Report, err error) {
+// runAfterWarmUp makes a run that is thrown away, so that the journal's files have been written once, and then the runs that count.
+func (s *Suite) runAfterWarmUp(ctx context.Context, n *Node, first, c Config) (out []*Report, err error) {
 	for i := range repeats + 1 {
 		use := c
 		if i == 0 {
 			use = first
 		}
-		r, err := s.bench(ctx, n, use)
+		r, err := s.runBench(ctx, n, use)
 		if err != nil {
 			return nil, err
 		}
@@ -65,7 +65,7 @@ func medianOf(reports []*Report, f func(*Report) float64) float64 {
 	for _, r := range reports {
 		v = append(v, f(r))
 	}
-	return middle(v)
+	return median(v)
 }
 
 // pipelinedTarget: 1 KiB records, batched by the SDK; and how fast the same is read back.
@@ -76,13 +76,13 @@ func pipelinedTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 			return err
 		}
 		c := Config{Duration: 4 * time.Second, ReadPass: true, Keys: 64}
-		runs, err := s.steady(ctx, n, Config{Duration: 8 * time.Second, Keys: 64}, c)
+		runs, err := s.runAfterWarmUp(ctx, n, Config{Duration: 8 * time.Second, Keys: 64}, c)
 		if err != nil {
 			return err
 		}
-		write := row("1 KiB pipelined by the SDK", medianOf(runs, func(r *Report) float64 { return r.Written.MBps }), "MB/s", min(f.DirectMBps, 200), 0.6, false)
+		write := newRow("1 KiB pipelined by the SDK", medianOf(runs, func(r *Report) float64 { return r.Written.MBps }), "MB/s", min(f.DirectMBps, 200), 0.6, false)
 		write.Note = "1 producer, no compression; against the smaller of direct 1 MiB writes and 200 MB/s"
-		read := row("cached raw read", medianOf(runs, func(r *Report) float64 { return r.Read.MBps }), "MB/s", 600, 1, false)
+		read := newRow("cached raw read", medianOf(runs, func(r *Report) float64 { return r.Read.MBps }), "MB/s", 600, 1, false)
 		read.Note = fmt.Sprintf("1 SDK consumer, all records of the run just written; loopback streams %.0f MB/s", f.LoopbackMBps)
 		write.Runs, read.Runs = repeats, repeats
 		rows = []Row{write, read}
@@ -95,15 +95,15 @@ func pipelinedTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 func batchTarget(records int, wanted float64) func(context.Context, *Suite) ([]Row, error) {
 	return func(ctx context.Context, s *Suite) (rows []Row, err error) {
 		err = s.withNode(ctx, func(n *Node) error {
-			c := Config{RecordBytes: 256, Batch: records, Producers: batchesOut, Duration: 3 * time.Second}
-			runs, err := s.steady(ctx, n, c, c)
+			c := Config{RecordBytes: 256, Batch: records, Producers: batchesInFlight, Duration: 3 * time.Second}
+			runs, err := s.runAfterWarmUp(ctx, n, c, c)
 			if err != nil {
 				return err
 			}
-			r := row(fmt.Sprintf("256 B in batches of %d", records), medianOf(runs, func(r *Report) float64 { return r.Written.RecordsPerSecond }),
+			r := newRow(fmt.Sprintf("256 B in batches of %d", records), medianOf(runs, func(r *Report) float64 { return r.Written.RecordsPerSecond }),
 				"records/s", wanted, 1, false)
 			r.Runs = repeats
-			r.Note = fmt.Sprintf("%d requests of one batch under way", batchesOut)
+			r.Note = fmt.Sprintf("%d requests of one batch under way", batchesInFlight)
 			rows = []Row{r}
 			return nil
 		})
@@ -116,7 +116,7 @@ func quietTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	const wanted = 10_000
 	measure := func(topics int) (r *Report, err error) {
 		err = s.withNode(ctx, func(n *Node) (err error) {
-			r, err = s.bench(ctx, n, Config{RecordBytes: 256, Topics: topics, Keys: 1, Producers: 4, Rate: wanted, Duration: 6 * time.Second})
+			r, err = s.runBench(ctx, n, Config{RecordBytes: 256, Topics: topics, Keys: 1, Producers: 4, Rate: wanted, Duration: 6 * time.Second})
 			return err
 		})
 		return r, err
@@ -129,7 +129,7 @@ func quietTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	if err != nil {
 		return nil, err
 	}
-	r := row("1,000 topics x 10/s", many.Usage.GroupsPerSecond, "barriers/s", one.Usage.GroupsPerSecond, 1.2, true)
+	r := newRow("1,000 topics x 10/s", many.Usage.GroupsPerSecond, "barriers/s", one.Usage.GroupsPerSecond, 1.2, true)
 	r.Note = fmt.Sprintf("against one topic at 10,000/s; reached %.0f and %.0f records/s", many.Written.RecordsPerSecond, one.Written.RecordsPerSecond)
 	if min(many.Written.RecordsPerSecond, one.Written.RecordsPerSecond) < 0.9*wanted {
 		r.Met = false // fewer barriers for less work prove nothing
@@ -152,7 +152,7 @@ func idleTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 		if err != nil {
 			return err
 		}
-		r := row("idle with 1,000 topics", float64(rss)/1e6, "MB resident", 100, 1, true)
+		r := newRow("idle with 1,000 topics", float64(rss)/1e6, "MB resident", 100, 1, true)
 		r.Note = fmt.Sprintf("each with an open segment and one record; after %s", settle)
 		rows = []Row{r}
 		return nil
@@ -164,7 +164,7 @@ func idleTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 func allocationTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	err = s.withNode(ctx, func(n *Node) error {
 		run := func(records int) (*Report, error) {
-			return s.bench(ctx, n, Config{RecordBytes: 100, Batch: records, Producers: 8, Records: int64(records) * 10_000, Duration: time.Minute})
+			return s.runBench(ctx, n, Config{RecordBytes: 100, Batch: records, Producers: 8, Records: int64(records) * 10_000, Duration: time.Minute})
 		}
 		if _, err := run(10); err != nil {
 			return err
@@ -177,7 +177,7 @@ func allocationTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 		if err != nil {
 			return err
 		}
-		r := row("allocations per batch", many.Usage.AllocationsPerBatch, "allocations", few.Usage.AllocationsPerBatch, 1.1, true)
+		r := newRow("allocations per batch", many.Usage.AllocationsPerBatch, "allocations", few.Usage.AllocationsPerBatch, 1.1, true)
 		r.Note = fmt.Sprintf("batches of 500 against batches of 10; %.0f and %.0f bytes a batch", many.Usage.AllocatedPerBatch, few.Usage.AllocatedPerBatch)
 		rows = []Row{r}
 		return nil

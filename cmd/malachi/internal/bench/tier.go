@@ -21,16 +21,16 @@ const (
 	settleWithin = time.Minute
 )
 
-// tiered changes the policy "default" so that segments of so many bytes go to the bucket and leave the broker.
-func tiered(ctx context.Context, c *client.Client, segmentBytes uint64) error {
+// enableEviction changes the policy "default" so that segments of so many bytes go to the bucket and leave the broker.
+func enableEviction(ctx context.Context, c *client.Client, segmentBytes uint64) error {
 	_, err := c.Admin().UpdatePolicy(ctx, &v1.UpdatePolicyRequest{Name: "default", Settings: &v1.PolicySettings{
 		SegmentMaxBytes: &segmentBytes, LocalRetentionMaxAge: &v1.MaxAge{Bound: &v1.MaxAge_Max{Max: durationpb.New(0)}},
 	}})
 	return err
 }
 
-// fill writes so many bytes in records of 1 KiB to a topic that stays, and returns its name.
-func fill(ctx context.Context, n *Node, bytes int64) (string, error) {
+// fillTopic writes so many bytes in records of 1 KiB to a topic that stays, and returns its name.
+func fillTopic(ctx context.Context, n *Node, bytes int64) (string, error) {
 	b, err := New(Config{Server: n.API, Keys: 64, Records: bytes >> 10, Duration: 5 * time.Minute, Keep: true})
 	if err != nil {
 		return "", err
@@ -42,8 +42,8 @@ func fill(ctx context.Context, n *Node, bytes int64) (string, error) {
 	return b.topics[0], err
 }
 
-// objects waits until all closed segments of a topic but the newest have left the broker, and returns their objects.
-func objects(ctx context.Context, c *client.Client, topic string) (out []*v1.StoredObject, err error) {
+// awaitEviction waits until all closed segments of a topic but the newest have left the broker, and returns their objects.
+func awaitEviction(ctx context.Context, c *client.Client, topic string) (out []*v1.StoredObject, err error) {
 	ctx, cancel := context.WithTimeout(ctx, settleWithin)
 	defer cancel()
 	if _, err := c.Admin().FlushTopic(ctx, &v1.FlushTopicRequest{Topic: topic}); err != nil {
@@ -77,8 +77,8 @@ func objects(ctx context.Context, c *client.Client, topic string) (out []*v1.Sto
 	}
 }
 
-// streamed reads objects whole, one after the other, as fast as the bucket gives them.
-func streamed(ctx context.Context, all []*v1.StoredObject) (mbps float64, err error) {
+// measureBucketRead reads objects whole, one after the other, as fast as the bucket gives them.
+func measureBucketRead(ctx context.Context, all []*v1.StoredObject) (mbps float64, err error) {
 	b, err := bucketurl.Open(ctx, all[0].GetBucket())
 	if err != nil {
 		return 0, err
@@ -102,13 +102,13 @@ func streamed(ctx context.Context, all []*v1.StoredObject) (mbps float64, err er
 
 // coldTarget: a consumer that reads a topic whose segments are only in the bucket. It should not notice that, as long as the bucket is fast enough.
 func coldTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
-	err = s.with(ctx, Tiered, func(n *Node) error {
+	err = s.withBrokers(ctx, Tiered, func(n *Node) error {
 		c, err := client.New(client.Config{Servers: []string{n.API}})
 		if err != nil {
 			return err
 		}
 		defer func() { err = errors.Join(err, c.Close(ctx)) }()
-		topic, err := fill(ctx, n, coldBytes)
+		topic, err := fillTopic(ctx, n, coldBytes)
 		if err != nil {
 			return err
 		}
@@ -120,15 +120,15 @@ func coldTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 			}
 			local = append(local, read)
 		}
-		if err := tiered(ctx, c, 64<<20); err != nil {
+		if err := enableEviction(ctx, c, 64<<20); err != nil {
 			return err
 		}
-		all, err := objects(ctx, c, topic)
+		all, err := awaitEviction(ctx, c, topic)
 		if err != nil {
 			return err
 		}
 		for range repeats {
-			rate, err := streamed(ctx, all)
+			rate, err := measureBucketRead(ctx, all)
 			if err != nil {
 				return err
 			}
@@ -138,10 +138,10 @@ func coldTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 			}
 			streams, reads = append(streams, rate), append(reads, read)
 		}
-		r := row("cold read", middle(reads), "MB/s", min(middle(local), middle(streams)), 0.8, false)
+		r := newRow("cold read", median(reads), "MB/s", min(median(local), median(streams)), 0.8, false)
 		r.Runs = repeats
 		r.Note = fmt.Sprintf("1 SDK consumer, %d objects; against the smaller of the same from local copies, %.0f MB/s, and of a bare stream of the objects, %.0f MB/s",
-			len(all), middle(local), middle(streams))
+			len(all), median(local), median(streams))
 		rows = []Row{r}
 		return nil
 	})
@@ -165,7 +165,7 @@ func readAll(ctx context.Context, c *client.Client, topic string) (mbps float64,
 
 // uploadTarget: how long a record takes at 1,000 a second while a backlog goes to the bucket, against the same without one.
 func uploadTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
-	err = s.with(ctx, Tiered, func(n *Node) error {
+	err = s.withBrokers(ctx, Tiered, func(n *Node) error {
 		c, err := client.New(client.Config{Servers: []string{n.API}})
 		if err != nil {
 			return err
@@ -175,27 +175,27 @@ func uploadTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 			_, err := c.Admin().SetTieringPaused(ctx, &v1.SetTieringPausedRequest{Paused: paused})
 			return err
 		}
-		if err := errors.Join(tiered(ctx, c, 32<<20), pause(true)); err != nil {
+		if err := errors.Join(enableEviction(ctx, c, 32<<20), pause(true)); err != nil {
 			return err
 		}
-		if _, err := fill(ctx, n, backlogBytes); err != nil {
+		if _, err := fillTopic(ctx, n, backlogBytes); err != nil {
 			return err
 		}
 		var quiet, busy []float64
 		for range repeats {
-			q, err := s.bench(ctx, n, Config{Rate: 1000, Duration: 5 * time.Second})
+			q, err := s.runBench(ctx, n, Config{Rate: 1000, Duration: 5 * time.Second})
 			if err != nil {
 				return err
 			}
 			if err := pause(false); err != nil {
 				return err
 			}
-			u, err := s.bench(ctx, n, Config{Rate: 1000, Duration: 12 * time.Second}) // long enough for whole segments
+			u, err := s.runBench(ctx, n, Config{Rate: 1000, Duration: 12 * time.Second}) // long enough for whole segments
 			if err != nil {
 				return err
 			}
 			quiet, busy = append(quiet, float64(q.Latency.P99)), append(busy, float64(u.Latency.P99))
-			if err := errors.Join(pause(true), settled(ctx, c)); err != nil {
+			if err := errors.Join(pause(true), awaitUploadsIdle(ctx, c)); err != nil {
 				return err
 			}
 		}
@@ -203,7 +203,7 @@ func uploadTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 		if err != nil {
 			return err
 		}
-		r := row("produce p99 during uploads", middle(busy), "us", middle(quiet), 1.3, true)
+		r := newRow("produce p99 during uploads", median(busy), "us", median(quiet), 1.3, true)
 		r.Runs = repeats
 		r.Note = fmt.Sprintf("1,000 records/s; %d MB were uploaded meanwhile, %d MB were left", st.GetStoredBytes()/1e6, st.GetWaitingBytes()/1e6)
 		rows = []Row{r}
@@ -212,8 +212,8 @@ func uploadTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	return rows, err
 }
 
-// settled waits until the uploads that still ran when tiering was paused have ended.
-func settled(ctx context.Context, c *client.Client) error {
+// awaitUploadsIdle waits until the uploads that still ran when tiering was paused have ended.
+func awaitUploadsIdle(ctx context.Context, c *client.Client) error {
 	tick := time.NewTicker(2 * time.Second)
 	defer tick.Stop()
 	for last := uint64(0); ; {

@@ -47,16 +47,16 @@ func Measure(ctx context.Context, dir string, budget time.Duration) (_ Floor, er
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(temp)) }()
 	var f Floor
-	if err := f.disk(ctx, temp, part); err != nil {
+	if err := f.measureDisk(ctx, temp, part); err != nil {
 		return f, fmt.Errorf("measure disk: %w", err)
 	}
-	if err := f.network(ctx, part); err != nil {
+	if err := f.measureNetwork(ctx, part); err != nil {
 		return f, fmt.Errorf("measure loopback: %w", err)
 	}
 	return f, nil
 }
 
-func (f *Floor) disk(ctx context.Context, dir string, part time.Duration) (err error) {
+func (f *Floor) measureDisk(ctx context.Context, dir string, part time.Duration) (err error) {
 	f.Direct = true
 	set := make([]*os.File, files)
 	defer func() {
@@ -66,7 +66,7 @@ func (f *Floor) disk(ctx context.Context, dir string, part time.Duration) (err e
 			}
 		}
 	}()
-	buf := aligned(large)
+	buf := alignedBuffer(large)
 	for i := range buf {
 		buf[i] = byte(i*7 + i>>8) // blank blocks may be stored as holes
 	}
@@ -83,10 +83,10 @@ func (f *Floor) disk(ctx context.Context, dir string, part time.Duration) (err e
 			return err
 		}
 	}
-	if f.Barrier, err = barrier(ctx, set[0], buf[:block], part); err != nil {
+	if f.Barrier, err = measureSyncLatency(ctx, set[0], buf[:block], part); err != nil {
 		return err
 	}
-	f.DirectMBps, err = stream(ctx, set, buf, part)
+	f.DirectMBps, err = measureWriteThroughput(ctx, set, buf, part)
 	return err
 }
 
@@ -104,8 +104,8 @@ func prewrite(name string, buf []byte) error {
 	return errors.Join(x.Sync(), x.Close())
 }
 
-// barrier writes block after block and gives the median.
-func barrier(ctx context.Context, x *os.File, b []byte, part time.Duration) (time.Duration, error) {
+// measureSyncLatency writes block after block and gives the median.
+func measureSyncLatency(ctx context.Context, x *os.File, b []byte, part time.Duration) (time.Duration, error) {
 	var took []time.Duration
 	began := time.Now()
 	for n := 0; time.Since(began) < part || n < 20; n++ {
@@ -121,8 +121,8 @@ func barrier(ctx context.Context, x *os.File, b []byte, part time.Duration) (tim
 	return median(took), nil
 }
 
-// stream writes large blocks over all files, round and round.
-func stream(ctx context.Context, set []*os.File, b []byte, part time.Duration) (float64, error) {
+// measureWriteThroughput writes large blocks over all files, round and round.
+func measureWriteThroughput(ctx context.Context, set []*os.File, b []byte, part time.Duration) (float64, error) {
 	began := time.Now()
 	n := 0
 	for ; time.Since(began) < part || n < 8; n++ {
@@ -142,8 +142,8 @@ func median(d []time.Duration) time.Duration {
 	return d[len(d)/2]
 }
 
-// aligned is memory that starts at a block's boundary, which direct writes demand.
-func aligned(n int) []byte {
+// alignedBuffer is memory that starts at a block's boundary, which direct writes demand.
+func alignedBuffer(n int) []byte {
 	b := make([]byte, n+block)
 	skip := block - int(uintptr(unsafe.Pointer(unsafe.SliceData(b)))%block)
 	return b[skip : skip+n : skip+n]

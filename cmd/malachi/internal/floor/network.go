@@ -14,16 +14,16 @@ const (
 	streamBytes  = 256 << 10
 )
 
-func (f *Floor) network(ctx context.Context, part time.Duration) (err error) {
-	if f.RoundTrip, err = roundTrip(ctx, part); err != nil {
+func (f *Floor) measureNetwork(ctx context.Context, part time.Duration) (err error) {
+	if f.RoundTrip, err = measureRoundTrip(ctx, part); err != nil {
 		return err
 	}
-	f.LoopbackMBps, err = streaming(ctx, part)
+	f.LoopbackMBps, err = measureLoopbackThroughput(ctx, part)
 	return err
 }
 
-// pair connects two ends over loopback, runs server on one and client on the other, and returns when both have ended.
-func pair(ctx context.Context, server, client func(net.Conn) error) error {
+// withLoopbackPair connects two ends over loopback, runs server on one and client on the other, and returns when both have ended.
+func withLoopbackPair(ctx context.Context, server, client func(net.Conn) error) error {
 	l, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
 	if err != nil {
 		return err
@@ -46,13 +46,13 @@ func pair(ctx context.Context, server, client func(net.Conn) error) error {
 	return errors.Join(err, c.Close(), <-served, l.Close())
 }
 
-func roundTrip(ctx context.Context, part time.Duration) (time.Duration, error) {
+func measureRoundTrip(ctx context.Context, part time.Duration) (time.Duration, error) {
 	var took []time.Duration
-	err := pair(ctx, func(c net.Conn) error {
+	err := withLoopbackPair(ctx, func(c net.Conn) error {
 		b := make([]byte, requestBytes)
 		for {
 			if _, err := io.ReadFull(c, b); err != nil {
-				return ended(err)
+				return ignoreEOF(err)
 			}
 			if _, err := c.Write(b[:answerBytes]); err != nil {
 				return err
@@ -79,14 +79,14 @@ func roundTrip(ctx context.Context, part time.Duration) (time.Duration, error) {
 	return median(took), nil
 }
 
-func streaming(ctx context.Context, part time.Duration) (float64, error) {
+func measureLoopbackThroughput(ctx context.Context, part time.Duration) (float64, error) {
 	var sent int
 	var spent time.Duration
-	err := pair(ctx, func(c net.Conn) error {
+	err := withLoopbackPair(ctx, func(c net.Conn) error {
 		b := make([]byte, streamBytes)
 		for {
 			if _, err := c.Read(b); err != nil {
-				return ended(err)
+				return ignoreEOF(err)
 			}
 		}
 	}, func(c net.Conn) error {
@@ -107,8 +107,8 @@ func streaming(ctx context.Context, part time.Duration) (float64, error) {
 	return float64(sent) / spent.Seconds() / 1e6, nil
 }
 
-// ended: the other end has closed, as it should.
-func ended(err error) error {
+// ignoreEOF: the other end has closed, as it should.
+func ignoreEOF(err error) error {
 	if errors.Is(err, io.EOF) {
 		return nil
 	}
