@@ -11,19 +11,19 @@ import (
 	"github.com/malachilog/malachi/internal/process"
 )
 
-// startWithin is how long a broker may take until it serves.
+// startWithin bounds the wait for a broker to become ready.
 const startWithin = 30 * time.Second
 
-// brokerProcess is a broker as a process of its own.
+// brokerProcess is a broker in a child process.
 type brokerProcess struct {
 	*process.Broker
 	malachi string
-	ready   string // the file that tells that it serves, and where
+	ready   string // path of the ready file
 	prepare func(*exec.Cmd)
 	node    process.Node
 }
 
-// start runs malachi with these words and waits until it is ready.
+// start runs malachi with these arguments and waits until it is ready.
 func (b *brokerProcess) start(ctx context.Context, words ...string) (err error) {
 	cmd := exec.CommandContext(ctx, b.malachi, words...)
 	log := &process.Log{}
@@ -43,8 +43,8 @@ func (b *brokerProcess) start(ctx context.Context, words ...string) (err error) 
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
-	if cmd.Stderr == os.Stderr { // it went where people read it
-		return errors.Join(err, errors.New("it says why above"))
+	if cmd.Stderr == os.Stderr { // the log was already printed
+		return errors.Join(err, errors.New("see the output above"))
 	}
 	return fmt.Errorf("%w:\n%s", err, log)
 }

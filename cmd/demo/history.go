@@ -18,8 +18,7 @@ type commit struct{ key, hash, date, text string }
 // maxText is the longest piece of a commit that goes into one record.
 const maxText = 64 << 10
 
-// readHistory returns the commits, oldest first, each with its message and the files it changed, keyed by its author. With patches it has all that was
-// changed, in pieces, keyed by commit.
+// readHistory returns the commits, oldest first, with their messages and changed files, keyed by author. With patches it returns the full diffs in chunks, keyed by commit.
 func readHistory(ctx context.Context, repo string, patches bool) ([]commit, error) {
 	what := "--numstat"
 	if patches {
@@ -51,7 +50,7 @@ func readHistory(ctx context.Context, repo string, patches bool) ([]commit, erro
 	return all, nil
 }
 
-// sequenceHeader is the header that says which record of the whole load this is.
+// sequenceHeader holds a record's index in the whole load.
 const sequenceHeader = "n"
 
 func (c commit) record(n int) client.Record {
@@ -60,8 +59,7 @@ func (c commit) record(n int) client.Record {
 	}}
 }
 
-// produceHistory writes records [from, from+count) and returns how many were acknowledged. acked is called for each; before is called before the n-th is
-// given to the client.
+// produceHistory writes records [from, from+count) and returns how many were acknowledged. It calls before ahead of each record, and acked for each acknowledgement.
 func produceHistory(ctx context.Context, c *client.Client, history []commit, from, count int, acked func(), before func(n int)) (int64, error) {
 	var done atomic.Int64
 	var failed atomic.Pointer[error]
@@ -92,15 +90,15 @@ func produceHistory(ctx context.Context, c *client.Client, history []commit, fro
 	return done.Load(), nil
 }
 
-// result is what a comparison has found.
+// result summarizes a successful verification.
 type result struct{ read, total, keys int }
 
-// String says that all is there.
+// String formats the summary.
 func (r result) String() string {
 	return fmt.Sprintf("%d records of %d keys: all %d acknowledged ones are there, byte for byte and in order", r.read, r.keys, r.total)
 }
 
-// verifyTopic reads everything back. Every acknowledged record must be there once, with its bytes, each key in the order it was written.
+// verifyTopic checks that every acknowledged record is read exactly once, unchanged, and in order per key.
 func verifyTopic(ctx context.Context, c *client.Client, history []commit, total int) (result, error) {
 	consumer, err := c.Consume(topic, client.ConsumeConfig{From: client.Earliest(), ExitAtEnd: true})
 	if err != nil {
@@ -119,7 +117,7 @@ func verifyTopic(ctx context.Context, c *client.Client, history []commit, total 
 			return result{}, err
 		}
 		if seen[n] {
-			return result{}, fmt.Errorf("record %d comes twice", n)
+			return result{}, fmt.Errorf("record %d is duplicated", n)
 		}
 		seen[n] = true
 		if last, ok := newest[string(rec.Key)]; ok && n < last {
@@ -129,7 +127,7 @@ func verifyTopic(ctx context.Context, c *client.Client, history []commit, total 
 	}
 	for n, ok := range seen {
 		if !ok {
-			return result{}, fmt.Errorf("record %d was acknowledged and is not there", n)
+			return result{}, fmt.Errorf("record %d was acknowledged but is missing", n)
 		}
 	}
 	r.total, r.keys = total, len(newest)

@@ -32,7 +32,7 @@ func killDemo(ctx context.Context, o options) (err error) {
 	if err := b.start(ctx, dev("127.0.0.1:0", "127.0.0.1:0")...); err != nil {
 		return err
 	}
-	defer func() { b.Kill() }() // the one that runs then
+	defer func() { b.Kill() }() // b changes on restart
 	c, err := client.New(client.Config{Servers: []string{b.node.API}})
 	if err != nil {
 		return err

@@ -23,19 +23,19 @@ import (
 const (
 	s3Address = "127.0.0.1:7070"
 	s3Bucket  = "malachi"
-	// Keys of a server that only this machine reaches.
+	// Credentials of a server that listens only on loopback.
 	s3Access, s3Secret = "malachi-dev", "malachi-dev-secret"
 	s3URL              = "s3://" + s3Bucket + "?path_style=true&endpoint=http://" + s3Address
 )
 
-// s3Demo runs an S3 server over a folder and a broker that tiers into it, and shows each object that appears, until ctx ends.
+// s3Demo runs an S3 server and a broker that tiers into it, and prints new objects until ctx is cancelled.
 func s3Demo(ctx context.Context, o options) error {
-	// Both children end with the thread that started them: if this process dies, none is left behind.
+	// The parent-death signal, which prevents orphans, is tied to the thread that started the child.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	free, err := net.Listen("tcp", s3Address)
 	if err != nil {
-		return fmt.Errorf("%s is for the S3 server; does another make run-s3 run? %w", s3Address, err)
+		return fmt.Errorf("the S3 server needs %s; is another make run-s3 running? %w", s3Address, err)
 	}
 	buckets := filepath.Join(o.data, "buckets")
 	if err := free.Close(); err != nil {
@@ -46,7 +46,7 @@ func s3Demo(ctx context.Context, o options) error {
 	}
 	keys := append(os.Environ(), "AWS_ACCESS_KEY_ID="+s3Access, "AWS_SECRET_ACCESS_KEY="+s3Secret)
 
-	// The server must outlive the broker, which brings its last segments there when it stops.
+	// The server must outlive the broker, which finishes its uploads during shutdown.
 	forServer, stopServer := context.WithCancel(context.WithoutCancel(ctx))
 	server := exec.CommandContext(forServer, o.gateway, "--port", s3Address, "--quiet", "--keep-alive", "--region", "us-east-1", "posix", buckets)
 	server.Env = append(os.Environ(), "ROOT_ACCESS_KEY="+s3Access, "ROOT_SECRET_KEY="+s3Secret)
@@ -57,7 +57,7 @@ func s3Demo(ctx context.Context, o options) error {
 	}
 	ended := make(chan struct{})
 	go func() {
-		_ = server.Wait() // its own output says why it ended
+		_ = server.Wait() // the server prints its own errors
 		close(ended)
 	}()
 	defer func() { stopServer(); <-ended }()
@@ -73,7 +73,7 @@ func s3Demo(ctx context.Context, o options) error {
 		return err
 	}
 	err = loadAndWatch(ctx, o, b, filepath.Join(buckets, s3Bucket))
-	_ = b.Cmd.Process.Signal(syscall.SIGTERM) // an error says that it has ended
+	_ = b.Cmd.Process.Signal(syscall.SIGTERM) // fails only if the broker has exited
 	<-b.Exited
 	if ctx.Err() != nil {
 		return nil
@@ -81,12 +81,12 @@ func s3Demo(ctx context.Context, o options) error {
 	return err
 }
 
-// newProcessGroup keeps a terminal's Ctrl-C from the children, which end in their order.
+// newProcessGroup shields a child from Ctrl-C, so that the children can be stopped in order.
 func newProcessGroup() *syscall.SysProcAttr {
 	return process.Apart(syscall.SIGKILL)
 }
 
-// awaitS3Server waits until the S3 server does.
+// awaitS3Server waits until the S3 server responds.
 func awaitS3Server(ctx context.Context, ended <-chan struct{}) error {
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
@@ -103,13 +103,13 @@ func awaitS3Server(ctx context.Context, ended <-chan struct{}) error {
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-ended:
-			return errors.New("the S3 server ended; it says why above")
+			return errors.New("the S3 server exited; see the output above")
 		case <-tick.C:
 		}
 	}
 }
 
-// loadAndWatch makes segments small, loads this repository's history once, says how to look at it, and lists what appears in the bucket.
+// loadAndWatch configures small segments, loads the history, prints example commands, and watches the bucket.
 func loadAndWatch(ctx context.Context, o options, b *brokerProcess, bucket string) (err error) {
 	cmd := exec.CommandContext(ctx, o.malachi, "--server", b.node.API, "policy", "update", "default", "--segment-max-bytes", "1MiB", "--segment-max-age", "20s")
 	if out, err := cmd.CombinedOutput(); err != nil {
@@ -124,13 +124,14 @@ func loadAndWatch(ctx context.Context, o options, b *brokerProcess, bucket strin
 		return err
 	}
 	defer func() { err = errors.Join(err, c.Close(context.WithoutCancel(ctx))) }()
-	if _, err := c.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: topic}); err == nil { // else it is there from an earlier run
+	if _, err := c.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: topic}); err == nil { // otherwise an earlier run loaded it
 		if _, err := produceHistory(ctx, c, history, 0, len(history), nil, nil); err != nil {
 			return err
 		}
 	}
 	fmt.Printf(`
-Segments are closed at 1 MiB or after 20 seconds, and go to an S3 server on this machine. The topic %q holds this repository's history.
+Segments are sealed at 1 MiB or after 20 seconds, and uploaded to a local S3 server.
+The topic %q holds this repository's history.
 
   %[2]s topic storage %[1]s      where each segment is, and what it waits for
   %[2]s tiering status
@@ -139,13 +140,13 @@ Segments are closed at 1 MiB or after 20 seconds, and go to an S3 server on this
   %[2]s doctor bucket '%[6]s'
   aws --endpoint-url http://%[7]s s3 ls --recursive s3://%[8]s/
 
-Ctrl-C ends both. Objects as they appear:
+Ctrl-C stops both. Objects as they appear:
 
 `, topic, o.malachi, bucket, s3Access, s3Secret, s3URL, s3Address, s3Bucket)
 	return watchBucket(ctx, bucket)
 }
 
-// watchBucket prints each object that appears in a folder that is a bucket.
+// watchBucket prints each new object in the bucket's directory.
 func watchBucket(ctx context.Context, bucket string) error {
 	seen := map[string]bool{}
 	tick := time.NewTicker(time.Second)
@@ -158,7 +159,7 @@ func watchBucket(ctx context.Context, bucket string) error {
 			case err != nil:
 				return err
 			case d.IsDir() && strings.HasPrefix(d.Name(), "."):
-				return fs.SkipDir // the server's own
+				return fs.SkipDir // internal to the server
 			case d.IsDir() || seen[path]:
 				return nil
 			}

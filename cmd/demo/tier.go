@@ -17,7 +17,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// site is a folder with brokers, one after the other, and the bucket that outlives them.
+// site is the tier demo's directory, with successive brokers and their shared bucket.
 type site struct {
 	options
 	folder string
@@ -25,8 +25,7 @@ type site struct {
 	began  time.Time
 }
 
-// tierDemo moves everything that was acknowledged into a bucket and away from the broker's disk, kills the broker and destroys the disk, restores on an
-// empty one, and compares.
+// tierDemo uploads and evicts all records, destroys the broker's disk, restores on a new broker, and verifies the records.
 func tierDemo(ctx context.Context, o options) (err error) {
 	history, err := readHistory(ctx, o.repo, true)
 	if err != nil {
@@ -91,7 +90,7 @@ func (s *site) startBroker(ctx context.Context, disk string) error {
 	return s.broker.start(ctx, "server", "--config", config)
 }
 
-// runCommand runs a command against the broker, and shows it.
+// runCommand prints and runs a CLI command against the broker.
 func (s *site) runCommand(ctx context.Context, out io.Writer, words ...string) error {
 	s.logStep("$ malachi %s", strings.Join(words, " "))
 	cmd := exec.CommandContext(ctx, s.options.malachi, append([]string{"--server", s.broker.node.API}, words...)...)
@@ -102,7 +101,7 @@ func (s *site) runCommand(ctx context.Context, out io.Writer, words ...string) e
 	return nil
 }
 
-// withClient gives fn a client of the broker that runs now.
+// withClient calls fn with a client of the current broker.
 func (s *site) withClient(ctx context.Context, fn func(*client.Client) error) (err error) {
 	c, err := client.New(client.Config{Servers: []string{s.broker.node.API}, Compression: client.CompressionNone})
 	if err != nil {
@@ -112,7 +111,7 @@ func (s *site) withClient(ctx context.Context, fn func(*client.Client) error) (e
 	return fn(c)
 }
 
-// loadHistory loads the history often enough, and returns how many records were acknowledged.
+// loadHistory repeats the history up to the requested size, and returns the number of records.
 func (s *site) loadHistory(ctx context.Context, history []commit) (total int, err error) {
 	bytes := 0
 	for ; bytes < s.mib<<20; total++ {
@@ -135,7 +134,7 @@ func (s *site) loadHistory(ctx context.Context, history []commit) (total int, er
 	return total, nil
 }
 
-// flushAndEvict brings everything into the bucket and waits until no segment has a local copy.
+// flushAndEvict uploads all records and waits until no segment has a local copy.
 func (s *site) flushAndEvict(ctx context.Context) error {
 	if err := s.runCommand(ctx, os.Stdout, "tiering", "flush", topic); err != nil {
 		return err
@@ -151,7 +150,7 @@ func (s *site) flushAndEvict(ctx context.Context) error {
 			if err != nil {
 				return err
 			}
-			// What stays are the files of the new segments, in which nothing is yet.
+			// Only the empty open segments remain.
 			if left := dirSize(filepath.Join(s.folder, "first", "segments")); copies == 0 && left < 4096 {
 				s.logStep("%d segments are in the bucket, and no record is left on the broker's disk (%d bytes of segment files)", segments, left)
 				if segments < s.mib/4 {
@@ -168,7 +167,7 @@ func (s *site) flushAndEvict(ctx context.Context) error {
 	})
 }
 
-// countTiered tells how many segments are in the bucket, and how many copies of these lie on brokers.
+// countTiered returns the number of uploaded segments and of their local copies.
 func countTiered(ctx context.Context, c *client.Client) (segments, copies int, err error) {
 	for page := (&v1.PageRequest{PageSize: 100}); ; {
 		resp, err := c.Admin().ListSegments(ctx, &v1.ListSegmentsRequest{Topic: topic, Page: page})
@@ -187,7 +186,7 @@ func countTiered(ctx context.Context, c *client.Client) (segments, copies int, e
 	}
 }
 
-// dirSize is what the files of a folder have together; one that is going away counts as gone.
+// dirSize sums the file sizes in a directory, ignoring files that are being deleted.
 func dirSize(folder string) (n int64) {
 	_ = filepath.WalkDir(folder, func(_ string, d fs.DirEntry, err error) error {
 		if err == nil && d.Type().IsRegular() {

@@ -1,4 +1,4 @@
-// Package settings reads and writes the settings of a policy as people do: "7d", "1GiB", "off". What is written is read again as the same. It is pure.
+// Package settings parses and formats policy settings such as "7d", "1GiB" and "off". Formatted values parse back unchanged. The package is pure.
 package settings
 
 import (
@@ -15,26 +15,26 @@ import (
 	"github.com/malachilog/malachi/internal/values"
 )
 
-// Words that stand for what is no value.
+// Keywords in setting values.
 const (
 	wordOff = "off"
 	wordOn  = "on"
 	wordOwn = "own" // the broker's bucket, the bucket's storage class
 )
 
-// Setting is one setting of a policy. Its name is that of the API.
+// Setting describes one policy setting. Name is its field name in the API.
 type Setting struct {
 	Name, Usage string
-	// Parse sets it to what a word says, which may have blanks around it. After an error its value means nothing.
+	// Parse sets the field in s, ignoring surrounding spaces. After an error the field is undefined.
 	Parse func(s *v1.PolicySettings, word string) error
-	// Text is its value as Parse reads it. It must be set.
+	// Text formats the field, which must be set, in the form that Parse accepts.
 	Text func(s *v1.PolicySettings) string
 }
 
-// IsSet reports whether s sets it, to whatever value.
+// IsSet reports whether the field is set in s.
 func (f Setting) IsSet(s *v1.PolicySettings) bool { return s.ProtoReflect().Has(f.Field()) }
 
-// Field describes it in the API's message.
+// Field returns the setting's protobuf descriptor.
 func (f Setting) Field() protoreflect.FieldDescriptor {
 	return (*v1.PolicySettings)(nil).ProtoReflect().Descriptor().Fields().ByName(protoreflect.Name(f.Name))
 }
@@ -47,7 +47,7 @@ func countField(name, usage string, at func(*v1.PolicySettings) **int32) Setting
 	}, func(s *v1.PolicySettings) string { return fmt.Sprint(**at(s)) }}
 }
 
-// wordField takes a word, of which one may stand for the empty text.
+// wordField describes a string setting, where the keyword empty stands for "".
 func wordField(name, usage, empty string, at func(*v1.PolicySettings) **string) Setting {
 	return Setting{name, usage, func(s *v1.PolicySettings, word string) error {
 		switch word = strings.TrimSpace(word); word {
@@ -94,7 +94,7 @@ func switchField(name, usage string, at func(*v1.PolicySettings) **bool) Setting
 	}}
 }
 
-// isOff takes what people say for no bound.
+// isOff reports whether word is "off" or a synonym.
 func isOff(word string) bool {
 	return slices.Contains([]string{wordOff, "never", "none", "unlimited", "forever"}, strings.ToLower(strings.TrimSpace(word)))
 }
@@ -150,32 +150,32 @@ func maxCountField(name, usage string, at func(*v1.PolicySettings) **v1.MaxCount
 	}}
 }
 
-// All are all settings, in the order in which people see them.
+// All lists the settings in display order.
 var All = []Setting{
-	countField("replication_factor", "copies of every record, 1 to 7", func(s *v1.PolicySettings) **int32 { return &s.ReplicationFactor }),
-	countField("min_replicas", "open no segment with fewer live replicas; not below the quorum", func(s *v1.PolicySettings) **int32 { return &s.MinReplicas }),
-	wordField("acks", "who has a record before it is acknowledged: quorum or all", "", func(s *v1.PolicySettings) **string { return &s.Acks }),
-	wordField("spread_by", "attribute of brokers to spread copies over, or off", wordOff, func(s *v1.PolicySettings) **string { return &s.SpreadBy }),
-	countField("min_domains", "values of it that a set of copies should reach, 1 to 7", func(s *v1.PolicySettings) **int32 { return &s.MinDomains }),
-	wordField("placement", "soft or hard: place a set that reaches fewer all the same, or refuse", "", func(s *v1.PolicySettings) **string { return &s.Placement }),
-	sizeField("segment_max_bytes", "close a segment at this size, such as 256MiB", func(s *v1.PolicySettings) **uint64 { return &s.SegmentMaxBytes }),
-	durationField("segment_max_age", "close a segment at this age, such as 1h", func(s *v1.PolicySettings) **durationpb.Duration { return &s.SegmentMaxAge }),
-	maxAgeField("retention_max_age", "delete segments this long after they were closed, such as 7d, or off", func(s *v1.PolicySettings) **v1.MaxAge { return &s.RetentionMaxAge }),
-	maxBytesField("retention_max_bytes", "delete the oldest closed segments of a topic beyond this size, or off", func(s *v1.PolicySettings) **v1.MaxBytes { return &s.RetentionMaxBytes }),
-	switchField("tiering", "upload closed segments, where there is a bucket: on or off", func(s *v1.PolicySettings) **bool { return &s.Tiering }),
-	wordField("tiering_bucket", "URL of the bucket, or own for that of the broker's configuration", wordOwn, func(s *v1.PolicySettings) **string { return &s.TieringBucket }),
-	wordField("tiering_storage_class", "storage class of objects, or own for that of the bucket", wordOwn, func(s *v1.PolicySettings) **string { return &s.TieringStorageClass }),
-	durationField("tiering_delay", "upload a segment this long after it was closed", func(s *v1.PolicySettings) **durationpb.Duration { return &s.TieringDelay }),
-	maxAgeField("local_retention_max_age", "keep no local copy of an uploaded segment beyond this age, or off", func(s *v1.PolicySettings) **v1.MaxAge { return &s.LocalRetentionMaxAge }),
-	maxBytesField("local_retention_max_bytes", "keep no more local copies of a topic's uploaded segments than this, or off", func(s *v1.PolicySettings) **v1.MaxBytes { return &s.LocalRetentionMaxBytes }),
-	maxBytesField("split_bytes_per_second", "split a range that gets more than this each second, for a minute, such as 32MiB, or off", func(s *v1.PolicySettings) **v1.MaxBytes { return &s.SplitBytesPerSecond }),
-	maxCountField("split_records_per_second", "split a range that gets more records than this each second, for a minute, or off", func(s *v1.PolicySettings) **v1.MaxCount { return &s.SplitRecordsPerSecond }),
-	countField("max_ranges", "ranges that a topic has at most because of such splits, 1 to 2048; 1 for no such splits", func(s *v1.PolicySettings) **int32 { return &s.MaxRanges }),
+	countField("replication_factor", "replicas per segment, 1 to 7", func(s *v1.PolicySettings) **int32 { return &s.ReplicationFactor }),
+	countField("min_replicas", "live replicas required to open a segment, at least the quorum", func(s *v1.PolicySettings) **int32 { return &s.MinReplicas }),
+	wordField("acks", "replicas that must fsync a write: quorum or all", "", func(s *v1.PolicySettings) **string { return &s.Acks }),
+	wordField("spread_by", "broker attribute that defines failure domains, or off", wordOff, func(s *v1.PolicySettings) **string { return &s.SpreadBy }),
+	countField("min_domains", "minimum number of failure domains per replica set, 1 to 7", func(s *v1.PolicySettings) **int32 { return &s.MinDomains }),
+	wordField("placement", "with too few failure domains, soft continues and hard blocks writes", "", func(s *v1.PolicySettings) **string { return &s.Placement }),
+	sizeField("segment_max_bytes", "seal a segment at this size, such as 256MiB", func(s *v1.PolicySettings) **uint64 { return &s.SegmentMaxBytes }),
+	durationField("segment_max_age", "seal a segment at this age, such as 1h", func(s *v1.PolicySettings) **durationpb.Duration { return &s.SegmentMaxAge }),
+	maxAgeField("retention_max_age", "delete segments this long after they were sealed, such as 7d, or off", func(s *v1.PolicySettings) **v1.MaxAge { return &s.RetentionMaxAge }),
+	maxBytesField("retention_max_bytes", "delete a topic's oldest sealed segments above this total size, or off", func(s *v1.PolicySettings) **v1.MaxBytes { return &s.RetentionMaxBytes }),
+	switchField("tiering", "upload sealed segments if a bucket is configured: on or off", func(s *v1.PolicySettings) **bool { return &s.Tiering }),
+	wordField("tiering_bucket", "bucket URL, or own for the broker's bucket", wordOwn, func(s *v1.PolicySettings) **string { return &s.TieringBucket }),
+	wordField("tiering_storage_class", "storage class of objects, or own for the bucket's default", wordOwn, func(s *v1.PolicySettings) **string { return &s.TieringStorageClass }),
+	durationField("tiering_delay", "time between sealing and uploading a segment", func(s *v1.PolicySettings) **durationpb.Duration { return &s.TieringDelay }),
+	maxAgeField("local_retention_max_age", "evict local copies of uploaded segments at this age, or off", func(s *v1.PolicySettings) **v1.MaxAge { return &s.LocalRetentionMaxAge }),
+	maxBytesField("local_retention_max_bytes", "evict a topic's oldest uploaded segments above this local size, or off", func(s *v1.PolicySettings) **v1.MaxBytes { return &s.LocalRetentionMaxBytes }),
+	maxBytesField("split_bytes_per_second", "split a range above this sustained throughput, such as 32MiB, or off", func(s *v1.PolicySettings) **v1.MaxBytes { return &s.SplitBytesPerSecond }),
+	maxCountField("split_records_per_second", "split a range above this sustained record rate, or off", func(s *v1.PolicySettings) **v1.MaxCount { return &s.SplitRecordsPerSecond }),
+	countField("max_ranges", "stop automatic splits at this many ranges, 1 to 2048 (1 disables them)", func(s *v1.PolicySettings) **int32 { return &s.MaxRanges }),
 	maxAgeField("group_max_idle", "delete a consumer group that has had no members for this long, such as 7d, or off",
 		func(s *v1.PolicySettings) **v1.MaxAge { return &s.GroupMaxIdle }),
 }
 
-// KeepNothing tells whether settings delete every segment as soon as it is closed.
+// KeepNothing reports whether s has a retention of 0, which deletes every segment when it is sealed.
 func KeepNothing(s *v1.PolicySettings) bool {
 	age, bytes := s.GetRetentionMaxAge(), s.GetRetentionMaxBytes()
 	return age.GetMax() != nil && age.GetMax().AsDuration() == 0 || bytes.GetBound() != nil && !bytes.GetOff() && bytes.GetMax() == 0

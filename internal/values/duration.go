@@ -12,7 +12,7 @@ import (
 // Day is 24 hours.
 const Day = 24 * time.Hour
 
-// durationUnits are units in lower case. Words of three letters and more may have an s behind them.
+// durationUnits maps lower-case units to durations. Names of three or more letters may be plural.
 var durationUnits = map[string]time.Duration{
 	"ns": time.Nanosecond, "nanosecond": time.Nanosecond,
 	"us": time.Microsecond, "µs": time.Microsecond, "μs": time.Microsecond, "microsecond": time.Microsecond,
@@ -24,12 +24,12 @@ var durationUnits = map[string]time.Duration{
 	"w": 7 * Day, "week": 7 * Day,
 }
 
-// durationPart is a number and its unit at the beginning of a duration.
+// durationPart matches a leading number and its unit.
 var durationPart = regexp.MustCompile(`^ *([0-9][0-9.,_' ]*|\.[0-9]+) *([A-Za-zµμ]+)`)
 
 var errDuration = errors.New("want a duration with its unit, such as 200ms, 15m, 1h30m or 7d")
 
-// Duration reads a duration with its units, such as 90s, 1h 30m or 7 days, or 0, which needs none. It is not negative.
+// Duration parses a non-negative duration such as 90s, 1h 30m or 7 days. Only 0 needs no unit.
 func Duration(s string) (time.Duration, error) {
 	rest, total := normalizeInput(s), new(big.Rat)
 	if n, err := parseRational(rest); err == nil && n.Sign() == 0 {
@@ -78,7 +78,7 @@ func durationUnit(name string) (time.Duration, error) {
 	return unit, nil
 }
 
-// DurationText writes a duration as Duration reads it, with days and without parts that are zero at its end.
+// DurationText formats d for Duration, using days and omitting trailing zero units.
 func DurationText(d time.Duration) string {
 	days, rest := d/Day, d%Day
 	switch {

@@ -1,5 +1,4 @@
-// Package values reads the numbers, sizes, durations and times that people type, and writes them as they can be typed again. What has two
-// readings is refused with both. It is pure: the time of day and the time zone are given to it.
+// Package values parses and formats user-supplied numbers, sizes, durations, times and addresses. Ambiguous input is rejected with its possible meanings. The package is pure: callers pass the current time and zone.
 package values
 
 import (
@@ -16,7 +15,7 @@ var (
 	grouped = regexp.MustCompile(`^\d{1,3}([ _']\d{3})+(\.\d*)?$`) // 1 000 000
 )
 
-// Number reads a whole number that is not negative. Leading zeros mean nothing: 010 is ten.
+// Number parses a non-negative decimal integer. Leading zeros are ignored, so 010 is ten.
 func Number(s string) (int64, error) {
 	r, err := parseRational(normalizeInput(s))
 	switch {
@@ -28,7 +27,7 @@ func Number(s string) (int64, error) {
 	return r.Num().Int64(), nil
 }
 
-// Count reads a whole number from 0 on that N has room for.
+// Count parses a non-negative integer that fits in N.
 func Count[N int | int32 | int64 | uint64](s string) (N, error) {
 	n, err := Number(s)
 	if err == nil && int64(N(n)) != n {
@@ -37,7 +36,7 @@ func Count[N int | int32 | int64 | uint64](s string) (N, error) {
 	return N(n), err
 }
 
-// Decimal reads a number that is not negative and may have decimals.
+// Decimal parses a non-negative number with an optional fraction.
 func Decimal(s string) (float64, error) {
 	r, err := parseRational(normalizeInput(s))
 	if err != nil {
@@ -47,10 +46,10 @@ func Decimal(s string) (float64, error) {
 	return f, nil
 }
 
-// parseRational reads a number without sign.
+// parseRational parses an unsigned number exactly.
 func parseRational(s string) (*big.Rat, error) {
 	if strings.Contains(s, ",") {
-		return nil, fmt.Errorf("the comma in %s can part thousands or begin the decimals: write no sign between thousands, and a point before decimals", s)
+		return nil, fmt.Errorf("the comma in %s is ambiguous: omit thousands separators and use a decimal point", s)
 	}
 	if grouped.MatchString(s) {
 		s = strings.NewReplacer(" ", "", "_", "", "'", "").Replace(s)
@@ -60,12 +59,12 @@ func parseRational(s string) (*big.Rat, error) {
 		r, ok = r.SetString(s)
 	}
 	if !ok {
-		return nil, errors.New("want a number from 0 on, in digits")
+		return nil, errors.New("want a non-negative number")
 	}
 	return r, nil
 }
 
-// normalizeInput is s with the blanks, minus signs and apostrophes of a keyboard instead of those of text programs, and without blanks around it.
+// normalizeInput trims s, and replaces typographic spaces, minus signs and apostrophes with ASCII.
 func normalizeInput(s string) string {
 	return strings.TrimSpace(strings.Map(func(r rune) rune {
 		switch {

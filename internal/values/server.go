@@ -10,12 +10,12 @@ import (
 	"unicode"
 )
 
-// DefaultServer is where a broker is looked for that nobody has named.
+// DefaultServer is the broker address used if none is configured.
 const DefaultServer = "http://127.0.0.1:4040"
 
 var errServer = errors.New("want http://host:port, https://host:port or host:port")
 
-// Server reads the base URL of a broker, or host:port, :port (this machine) or a host, which get the scheme. Its errors begin with s, without the password that may be in it.
+// Server converts a URL, host:port, :port or host to a base URL, with scheme as the default. Errors start with s, minus any credentials.
 func Server(s, scheme string) (string, error) {
 	base, err := parseServer(s, scheme)
 	if i := strings.LastIndex(s, "@"); err != nil && i >= 0 {
@@ -45,13 +45,13 @@ func parseServer(s, scheme string) (string, error) {
 	return u.Scheme + "://" + u.Host, nil
 }
 
-// validPort takes the port of a URL, or none.
+// validPort reports whether port is empty or a valid port number.
 func validPort(port string) bool {
 	n, err := strconv.ParseUint(port, 10, 16)
 	return port == "" || err == nil && n > 0
 }
 
-// Words are those of a list with commas, semicolons or blanks between them. An empty list is one empty word, for its reader to refuse.
+// Words splits a list at commas, semicolons and spaces. It returns an empty list unchanged as one item, so that the caller's parser rejects it.
 func Words(list string) []string {
 	words := strings.FieldsFunc(list, func(r rune) bool { return r == ',' || r == ';' || unicode.IsSpace(r) })
 	if len(words) == 0 {

@@ -16,12 +16,12 @@ type sizeUnit struct {
 
 var errSize = errors.New("want a size, such as 1048576, 256MiB or 2GB")
 
-// sizeUnits count in thousands (kB, MB, GB, TB) or in 1024 (KiB, MiB, GiB, TiB). The final B may be left out when one is typed.
+// sizeUnits lists the decimal and binary units. The final B is optional in input.
 var sizeUnits = []sizeUnit{
 	{"B", 1}, {"kB", 1e3}, {"KiB", 1 << 10}, {"MB", 1e6}, {"MiB", 1 << 20}, {"GB", 1e9}, {"GiB", 1 << 30}, {"TB", 1e12}, {"TiB", 1 << 40},
 }
 
-// Size reads a number of bytes below 2^63, such as 1048576, 256MiB, 1G or 1.5 GB, in capitals or not. Part of a byte is left out.
+// Size parses a byte count below 2^63, such as 1048576, 256MiB or 1.5 GB. It ignores case and rounds down.
 func Size(s string) (uint64, error) {
 	s = strings.ToLower(normalizeInput(s))
 	digits := strings.TrimRight(s, "abcdefghijklmnopqrstuvwxyz")
@@ -45,7 +45,7 @@ func Size(s string) (uint64, error) {
 	return bytes.Uint64(), nil
 }
 
-// SizeText writes a number of bytes as Size reads it: exactly, in the largest unit that needs no decimals.
+// SizeText formats n exactly, in the largest unit that divides it.
 func SizeText(n uint64) string {
 	best := sizeUnits[0]
 	for _, u := range sizeUnits {
@@ -56,7 +56,7 @@ func SizeText(n uint64) string {
 	return fmt.Sprintf("%d%s", n/best.size, best.name)
 }
 
-// RoughSize is a number of bytes for people, rounded.
+// RoughSize formats n for display, rounded to one decimal.
 func RoughSize(n uint64) string {
 	for _, u := range []struct {
 		name string

@@ -10,17 +10,17 @@ import (
 	"time"
 )
 
-// ErrTime is the error of Time where it sees no time at all.
+// ErrTime is returned by Time for input that does not resemble a time.
 var ErrTime = errors.New("want a time such as 2026-01-31, 2026-01-31T12:00:00Z, yesterday, -15m or Unix seconds")
 
 // Layouts of package time, which reads the names of months in any case.
 var (
-	// dates name a day. Of 01/02/2026 there are two readings.
+	// dates are complete dates. Input such as 01/02/2026 matches two of them.
 	dates = []string{
 		"2006-1-2", "2006/1/2", "2006.1.2", "20060102", "2 Jan 2006", "Jan 2 2006", "Jan 2, 2006", "2-Jan-2006", "2/Jan/2006", "2.1.2006",
 		"2/1/2006", "1/2/2006", "2-1-2006", "1-2-2006",
 	}
-	// ambiguousDates leave something open. They serve to say what could be meant.
+	// ambiguousDates are never accepted. They only provide suggestions in errors.
 	ambiguousDates = []string{"2006", "2006-1", "2006/1", "1/2006", "Jan 2006", "200601", "06-1-2", "2.1.06", "2 Jan 06", "2-Jan-06", "2/1/06", "1/2/06", "060102", "02012006", "01022006"}
 	clocks         = []string{"15:04", "15:04:05", "1504", "150405", "3:04PM", "3:04 PM", "3PM", "3 PM"}
 	zones          = []string{"", "Z07:00", "Z0700", "Z07", " Z07:00", " Z0700", " Z07"}
@@ -31,9 +31,7 @@ var (
 	month   = regexp.MustCompile(`\b(JAN|FEB|MAR|APR|MAY|JUN|JUL|AUG|SEP|OCT|NOV|DEC)[A-Z]*`)
 )
 
-// Time reads a moment: a date, with or without a time of day and its zone; now, today or yesterday; -15m or 15m ago; or a Unix time in
-// seconds, milliseconds, microseconds or nanoseconds. An @ may stand before it. now is the present. Its location counts where no zone is
-// given, and is then the result's.
+// Time parses a date with an optional time and zone; now, today or yesterday; -15m or 15m ago; or a Unix time in seconds, milliseconds, microseconds or nanoseconds. A leading @ is ignored. The location of now is the default zone.
 func Time(s string, now time.Time) (time.Time, error) {
 	s = strings.TrimSpace(strings.TrimPrefix(normalizeInput(s), "@"))
 	back, ago := strings.CutPrefix(s, "-")
@@ -75,7 +73,7 @@ func Time(s string, now time.Time) (time.Time, error) {
 	}
 }
 
-// parseAllLayouts are the different moments that s can be, in order.
+// parseAllLayouts returns the distinct times that s can mean, sorted.
 func parseAllLayouts(s string, dates []string, place *time.Location) (out []time.Time) {
 	try := func(layout string) {
 		t, err := time.ParseInLocation(layout, s, place)
@@ -106,12 +104,12 @@ func ambiguityError(s string, is []time.Time) error {
 		text := t.Format("2006-01-02T15:04:05")
 		texts = append(texts, strings.TrimSuffix(text, "T00:00:00"))
 	}
-	return fmt.Errorf("%s can be read in more than one way: if you mean %s, write it so", s, strings.Join(texts, " or "))
+	return fmt.Errorf("%s is ambiguous: write %s", s, strings.Join(texts, " or "))
 }
 
 var digits = regexp.MustCompile(`^\d+(\.\d+)?$`)
 
-// unixUnits tells the unit of a Unix time by its number of digits, for the years 1973 to 2286. No date has as many digits.
+// unixUnits infers the unit of a Unix time from its number of digits, for the years 1973 to 2286. No date format has these lengths.
 var unixUnits = map[int]int64{9: 1e9, 10: 1e9, 13: 1e6, 16: 1e3, 19: 1}
 
 func parseUnixTime(s string) (time.Time, bool) {

@@ -29,31 +29,31 @@ import (
 const (
 	// callTimeout bounds one call.
 	callTimeout = 15 * time.Second
-	// longCall bounds one that moves ranges.
+	// longCall is the timeout for resizing a topic.
 	longCall = 12 * time.Hour
-	// retryTimeout is how long a call is repeated that a broker has answered, and not carried out: it starts, or the cluster elects a leader.
+	// retryTimeout bounds retries while a broker starts or a leader is elected.
 	retryTimeout = 30 * time.Second
-	// planTimeout is how long a plan waits for what it can do without.
+	// planTimeout bounds optional calls during a plan.
 	planTimeout = 5 * time.Second
 )
 
-// cluster is the one that the provider's configuration names. It may be used by several goroutines.
+// cluster is the provider's client and the state shared between resources. It is safe for concurrent use.
 type cluster struct {
 	*client.Client
-	servers string // for people
+	servers string // for messages
 
 	mu            sync.Mutex
-	offlineReason string // why a plan asks no broker; empty: it does
-	warnedOffline bool   // what that leaves out
-	// changes are those that are planned for policies, by name: a topic may come under one in the same apply.
+	offlineReason string // if set, the plan runs without a broker
+	warnedOffline bool
+	// changes holds the planned policy changes by name, because a topic may be bound to one in the same apply.
 	changes map[string]*v1.PreviewPolicyRequest
-	// level is that of the cluster, once it was asked for. It only rises.
+	// level caches the cluster's feature level, which never decreases.
 	level storage.Level
-	// managed are the names that the state has. One of them that is to be created is replaced.
+	// managed holds the resources in the state. Creating one of them is a replacement.
 	managed map[string]bool
 }
 
-// markManaged notes that the state has something, by its kind and name.
+// markManaged records that a resource, identified by kind and name, is in the state.
 func (c *cluster) markManaged(parts ...string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -69,7 +69,7 @@ func (c *cluster) isManaged(parts ...string) bool {
 	return c.managed[strings.Join(parts, "/")]
 }
 
-// plannedChange is what becomes of a policy, as far as its resource is planned already: it is if the topic refers to it.
+// plannedChange returns a copy of a policy's planned change. Terraform plans the policy first if the topic references it.
 func (c *cluster) plannedChange(policy string) *v1.PreviewPolicyRequest {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -79,7 +79,7 @@ func (c *cluster) plannedChange(policy string) *v1.PreviewPolicyRequest {
 	return &v1.PreviewPolicyRequest{Name: policy}
 }
 
-// clearPlannedChange ends a planned change: while Terraform applies, it plans once more what depends on it.
+// clearPlannedChange forgets an applied change, because Terraform plans dependent resources again during the apply.
 func (c *cluster) clearPlannedChange(policy string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -95,7 +95,7 @@ func (c *cluster) recordPlannedChange(r *v1.PreviewPolicyRequest) {
 	c.changes[r.GetName()] = r
 }
 
-// requireLevel refuses in a plan what the cluster's level does not have yet. A broker that does not tell its level finds out in the apply.
+// requireLevel fails the plan if the cluster's feature level is too low. If the level is unknown, the apply checks it.
 func (c *cluster) requireLevel(ctx context.Context, level storage.Level, diags *diag.Diagnostics) {
 	c.mu.Lock()
 	has := c.level
@@ -110,11 +110,11 @@ func (c *cluster) requireLevel(ctx context.Context, level storage.Level, diags *
 		c.mu.Unlock()
 	}
 	if has > 0 && has < level {
-		diags.AddError(fmt.Sprintf("this needs level %d, and the cluster is at level %d: once every broker runs a version that has it, raise the level with `malachi cluster level %[1]d`", level, has), "")
+		diags.AddError(fmt.Sprintf("this needs feature level %d, but the cluster is at level %d: upgrade all brokers, then run `malachi cluster level %[1]d`", level, has), "")
 	}
 }
 
-// open makes the client; it does no I/O but to read the authorities. After an error it names the attribute at fault.
+// open creates the client. Its only I/O is reading the CA file. On an error it returns the offending attribute.
 func (c *cluster) open(server, ca types.String) (attribute string, err error) {
 	file, scheme, cfg := cmp.Or(ca.ValueString(), os.Getenv("MALACHI_TLS_CA")), "http", client.Config{}
 	if file != "" {
@@ -142,11 +142,10 @@ func (c *cluster) open(server, ca types.String) (attribute string, err error) {
 	return "server", err
 }
 
-// errUnknown: the provider block refers to what is made in the same apply.
-var errUnknown = errors.New("server or tls_ca of the provider block is known after the apply only: first apply what it refers to, with -target")
+// errUnknown means that the provider block depends on a resource in the same apply.
+var errUnknown = errors.New("the provider's server or tls_ca is known only after the apply: apply its dependencies first, with -target")
 
-// callWithRetry carries out a call, which must come to the same if it is carried out twice. It is repeated while a broker answers that it may do it later, and once for each broker
-// that does not answer.
+// callWithRetry makes an idempotent call. It retries temporary errors until retryTimeout, and connection failures once per broker.
 func callWithRetry[Resp any](ctx context.Context, c *cluster, most time.Duration, op string, call func(context.Context) (Resp, error)) (Resp, error) {
 	var none Resp
 	if c.Client == nil {
@@ -175,40 +174,40 @@ func callWithRetry[Resp any](ctx context.Context, c *cluster, most time.Duration
 	}
 }
 
-// hints say what to do about a reason.
+// hints holds advice for error reasons.
 var hints = map[v1.Reason]string{
-	v1.Reason_TOPIC_NOT_FOUND:   "create it; if Terraform does, refer to it, as in topic = malachi_topic.orders.name, so that it comes first",
-	v1.Reason_POLICY_NOT_FOUND:  "create it; if Terraform does, refer to it, as in policy = malachi_storage_policy.week.name, so that it comes first",
+	v1.Reason_TOPIC_NOT_FOUND:   "create it, or reference it as in topic = malachi_topic.orders.name so that Terraform creates it first",
+	v1.Reason_POLICY_NOT_FOUND:  "create it, or reference it as in policy = malachi_storage_policy.week.name so that Terraform creates it first",
 	v1.Reason_GROUP_HAS_MEMBERS: "malachi group reset and group delete have --force for that",
 }
 
-// failure is a call that failed, with what the reader of a plan can do about it.
+// failure is a failed call, with advice for the user.
 type failure struct {
 	servers string
 	call    *client.Error
 }
 
-// Unwrap gives the *client.Error.
+// Unwrap returns the *client.Error.
 func (f *failure) Unwrap() error { return f.call }
 
-// isUnreachable reports whether no broker has said anything.
+// isUnreachable reports whether the call failed without a response from a broker.
 func (f *failure) isUnreachable() bool {
 	return f.call.Reason == v1.Reason_REASON_UNSPECIFIED && slices.Contains([]connect.Code{connect.CodeUnavailable, connect.CodeDeadlineExceeded, connect.CodeUnknown}, f.call.Code)
 }
 
-// Error is one line.
+// Error returns one line with the cause and the remedy.
 func (f *failure) Error() string {
 	if op, ok := errors.AsType[*net.OpError](f.call); ok && op.Op == "dial" {
-		return fmt.Sprintf("no broker answers at %s (%v): start it, or name another one as server in the provider block or in MALACHI_SERVER", f.servers, op.Err)
+		return fmt.Sprintf("no broker responds at %s (%v): start it, or set server in the provider block or MALACHI_SERVER", f.servers, op.Err)
 	}
 	for _, security := range []struct {
 		err  error
 		text string
 	}{
-		{client.ErrWantsTLS, "the broker at %s speaks TLS: name it with https:// as server, and its authorities as tls_ca if this machine does not know them"},
-		{client.ErrSpeaksNoTLS, "the broker at %s does not speak TLS: name it with http:// as server, without tls_ca"},
-		{client.ErrOtherName, "the certificate of the broker at %s is not for that name: name it as server by one that it is for"},
-		{client.ErrUntrusted, "the certificate of the broker at %s is not trusted: name its authorities as tls_ca"},
+		{client.ErrWantsTLS, "the broker at %s requires TLS: use https:// in server, and tls_ca for a private CA"},
+		{client.ErrSpeaksNoTLS, "the broker at %s does not use TLS: use http:// in server, without tls_ca"},
+		{client.ErrOtherName, "the certificate of the broker at %s is not valid for that name: use one of its names in server"},
+		{client.ErrUntrusted, "the certificate of the broker at %s is not trusted: set tls_ca to its CA"},
 	} {
 		if errors.Is(f.call, security.err) {
 			return fmt.Sprintf(security.text, f.servers)
@@ -217,10 +216,10 @@ func (f *failure) Error() string {
 	s := strings.ReplaceAll(storage.Text(errors.New(cmp.Or(f.call.Message, f.call.Op+": "+f.call.Code.String()))), "\n", "; ")
 	switch {
 	case f.call.Code == connect.CodeUnimplemented:
-		return fmt.Sprintf("%s: the broker at %s does not have this call: it is older than the provider, or no Malachi broker", f.call.Op, f.servers)
+		return fmt.Sprintf("%s: the server at %s does not implement this call: it is older than the provider, or not a Malachi broker", f.call.Op, f.servers)
 	case f.call.Reason != v1.Reason_REASON_UNSPECIFIED:
 	case f.call.Code == connect.CodeDeadlineExceeded:
-		s = fmt.Sprintf("the broker at %s did not answer in time: %s", f.servers, s)
+		s = fmt.Sprintf("the broker at %s did not respond in time: %s", f.servers, s)
 	case f.call.Unwrap() != nil:
 		s = fmt.Sprintf("%s: is there a Malachi broker at %s? (%s)", s, f.servers, f.call.Code)
 	}
@@ -228,21 +227,21 @@ func (f *failure) Error() string {
 		s += ": " + hint
 	}
 	if f.call.OutcomeUnknown {
-		s += "; whether it was done is not known"
+		s += "; the outcome is unknown"
 	}
 	return s
 }
 
-// errorText is an error's text on one line.
+// errorText returns the message of err without a generic suffix.
 func errorText(err error) string {
 	s := storage.Text(err)
-	for _, kind := range []error{storage.ErrInvalid, storage.ErrConflict} { // the rest says it better
+	for _, kind := range []error{storage.ErrInvalid, storage.ErrConflict} {
 		s = strings.TrimSuffix(s, ": "+kind.Error())
 	}
 	return s
 }
 
-// reasonOf is the broker's for an error; unspecified if it gave none.
+// reasonOf returns the broker's error reason, or REASON_UNSPECIFIED.
 func reasonOf(err error) v1.Reason {
 	if e, ok := errors.AsType[*client.Error](err); ok {
 		return e.Reason
@@ -250,7 +249,7 @@ func reasonOf(err error) v1.Reason {
 	return v1.Reason_REASON_UNSPECIFIED
 }
 
-// callIfReachable asks what a plan can do without. False: there is no answer, as no broker answers; the plan then says once what it leaves out.
+// callIfReachable makes an optional call during a plan. If no broker is reachable, it warns once and returns false.
 func callIfReachable[Resp any](ctx context.Context, c *cluster, diags *diag.Diagnostics, op string, call func(context.Context) (Resp, error)) (resp Resp, answered bool, err error) {
 	c.mu.Lock()
 	silent := c.offlineReason
@@ -268,7 +267,7 @@ func callIfReachable[Resp any](ctx context.Context, c *cluster, diags *diag.Diag
 	if c.offlineReason = silent; !c.warnedOffline {
 		c.warnedOffline = true
 		diags.AddWarning("planned without a broker: "+silent,
-			"Left out: whether the names are free, whether the policies are valid, and what of the data they would delete. The apply needs a broker, and finds out.")
+			"Name conflicts, policy validity and data loss were not checked. The apply needs a broker.")
 	}
 	return resp, false, nil
 }

@@ -31,7 +31,7 @@ func (m groupModel) String() string {
 	return m.Group.ValueString() + " of topic " + m.Topic.ValueString()
 }
 
-// group is a consumer group: that it is there, and where it began. How far it has come is its own business.
+// group manages the existence and start position of a consumer group, but not its progress.
 type group struct{ managed }
 
 // Metadata implements resource.Resource.
@@ -43,22 +43,22 @@ func (*group) Metadata(_ context.Context, _ resource.MetadataRequest, resp *reso
 func (*group) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
 	another := []planmodifier.String{stringplanmodifier.RequiresReplace()}
 	resp.Schema = schema.Schema{
-		Description: "A consumer group. Readers make theirs when they join; here it has its place before the first one does. Import it by `TOPIC/GROUP`. " +
-			"It goes with its topic: so that the apply that replaces this makes the group again, set `lifecycle { replace_triggered_by = [malachi_topic.orders.uid] }`.",
+		Description: "A consumer group, created at a start position before any consumer joins. Import it as `TOPIC/GROUP`. " +
+			"To recreate it when its topic is replaced, set `lifecycle { replace_triggered_by = [malachi_topic.orders.uid] }`.",
 		Attributes: map[string]schema.Attribute{
-			"topic": schema.StringAttribute{Required: true, Validators: []validator.String{rule(metadata.ValidTopicName)}, PlanModifiers: another, Description: "Name of the topic that it reads."},
-			"group": schema.StringAttribute{Required: true, Validators: []validator.String{rule(metadata.ValidGroupName)}, PlanModifiers: another, Description: "Its name: 1 to 249 of letters, digits, `.`, `_` and `-`."},
+			"topic": schema.StringAttribute{Required: true, Validators: []validator.String{rule(metadata.ValidTopicName)}, PlanModifiers: another, Description: "Topic name."},
+			"group": schema.StringAttribute{Required: true, Validators: []validator.String{rule(metadata.ValidGroupName)}, PlanModifiers: another, Description: "Group name. It follows the rules for topic names."},
 			"start": schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: []planmodifier.String{stringplanmodifier.UseStateForUnknown()}, Validators: []validator.String{rule(func(s string) error { _, err := parseStart(s); return err })},
-				Description: "Where it begins: `earliest`, `latest`, or the time when records arrived, such as `2026-01-31T12:00:00Z`. Without it, `earliest`. " +
-					"A change moves the group there; its readers must be stopped for that. After an import, the first value moves nothing."},
+				Description: "Start position: `earliest` (the default), `latest`, or a time such as `2026-01-31T12:00:00Z`. " +
+					"A change resets the group, and requires stopped consumers. The first value after an import resets nothing."},
 		},
 	}
 }
 
-// earliest is where a group begins of which nothing is said.
+// earliest is the default start position.
 const earliest = "earliest"
 
-// parseStart reads a place in a topic.
+// parseStart parses the start attribute.
 func parseStart(s string) (client.Start, error) {
 	switch s {
 	case earliest:
@@ -93,7 +93,7 @@ func (g *group) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 		return
 	}
 	if moved := g.reset(ctx, next, true, &resp.Diagnostics); moved != nil {
-		resp.Diagnostics.AddWarning(fmt.Sprintf("group %s is moved to %s: %d records are read from there on", next, next.Start.ValueString(), moved.GetLag()), "")
+		resp.Diagnostics.AddWarning(fmt.Sprintf("group %s will be reset to %s, with a lag of %d records", next, next.Start.ValueString(), moved.GetLag()), "")
 	}
 }
 
@@ -115,10 +115,10 @@ func (g *group) planCreate(ctx context.Context, m groupModel, diags *diag.Diagno
 
 func (m groupModel) reportNameTaken(diags *diag.Diagnostics) {
 	topic, name := m.Topic.ValueString(), m.Group.ValueString()
-	diags.AddAttributeError(path.Root("group"), fmt.Sprintf("group %q: topic %s has a group of that name: import it as %[2]s/%[1]s, or take another name", name, topic), "")
+	diags.AddAttributeError(path.Root("group"), fmt.Sprintf("group %q already exists in topic %s: import it as %[2]s/%[1]s, or choose another name", name, topic), "")
 }
 
-// list gets the group, if there is one: the shortest name of a prefix comes first.
+// list returns the first group with the name as a prefix, which is the group itself if it exists.
 func (g *group) list(ctx context.Context, m groupModel) (*v1.ListGroupsResponse, error) {
 	return g.cluster.Groups().ListGroups(ctx, &v1.ListGroupsRequest{Topic: m.Topic.ValueString(), Prefix: m.Group.ValueString(), Page: &v1.PageRequest{PageSize: 1}})
 }
@@ -127,12 +127,12 @@ func (m groupModel) isListedIn(r *v1.ListGroupsResponse) bool {
 	return len(r.GetGroups()) > 0 && r.GetGroups()[0].GetName() == m.Group.ValueString()
 }
 
-// needsReset reports whether a change of the configuration puts the group elsewhere. A state without a place is of an import.
+// needsReset reports whether the start position changed. An imported state has none.
 func (m groupModel) needsReset(now groupModel) bool {
 	return !now.Start.IsNull() && !m.Start.Equal(now.Start)
 }
 
-// reset puts the group where its start is, or makes it there. Nil: that failed.
+// reset creates the group or moves it to its start position. It returns nil on failure.
 func (g *group) reset(ctx context.Context, m groupModel, dryRun bool, diags *diag.Diagnostics) *v1.ResetGroupResponse {
 	to, err := parseStart(m.Start.ValueString())
 	if err == nil {
@@ -148,7 +148,7 @@ func (g *group) reset(ctx context.Context, m groupModel, dryRun bool, diags *dia
 	return nil
 }
 
-// exists looks for the group. A topic that is not there has none.
+// exists reports whether the group and its topic exist.
 func (g *group) exists(ctx context.Context, m groupModel, diags *diag.Diagnostics) bool {
 	resp, err := callWithRetry(ctx, g.cluster, callTimeout, "list groups", func(ctx context.Context) (*v1.ListGroupsResponse, error) { return g.list(ctx, m) })
 	if err != nil && reasonOf(err) != v1.Reason_TOPIC_NOT_FOUND {
@@ -166,7 +166,7 @@ func (g *group) Create(ctx context.Context, req resource.CreateRequest, resp *re
 	if m.Start.IsUnknown() {
 		m.Start = types.StringValue(earliest)
 	}
-	if g.exists(ctx, m, &resp.Diagnostics) { // a reset would take its place from it
+	if g.exists(ctx, m, &resp.Diagnostics) { // a reset would discard its position
 		m.reportNameTaken(&resp.Diagnostics)
 	}
 	if !resp.Diagnostics.HasError() && g.reset(ctx, m, false, &resp.Diagnostics) != nil {

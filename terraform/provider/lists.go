@@ -19,37 +19,37 @@ import (
 	"github.com/malachilog/malachi/internal/values"
 )
 
-// list is a data source: an answer of the API, with the names that it has there.
+// list describes a data source that mirrors an API response.
 type list struct {
 	name, about string
-	// field of the answer has the entries; empty: the answer itself is the data.
+	// field names the response's list of entries. If it is empty, the response itself is the data.
 	field string
 	of    proto.Message
-	// fields are those that are shown, with what they mean.
+	// fields maps the exposed fields to their descriptions.
 	fields map[string]string
-	// prefix: only entries whose name begins so can be asked for.
+	// prefix enables filtering by name prefix.
 	prefix bool
-	// fetchPage gets a page, or everything.
+	// fetchPage requests one page.
 	fetchPage func(ctx context.Context, c *cluster, prefix string, page *v1.PageRequest) (proto.Message, error)
 }
 
 var lists = []list{
 	{
-		name: "malachi_topics", about: "Topics by name.", field: "topics", of: &v1.Topic{}, prefix: true,
+		name: "malachi_topics", about: "The topics, sorted by name.", field: "topics", of: &v1.Topic{}, prefix: true,
 		fields: map[string]string{
-			"name": "Its name.", "uid": "Tells it from others that have had its name.", "create_time": "When it was created.", "meta_version": "Rises with every change.",
-			"labels": "Free text for people and tools.", "deletion_protection": "Whether it refuses to be deleted.", "initial_ranges": "How many ranges it began with.",
-			"policy": "Name of its policy.", "active_ranges": "How many ranges take its records now.",
+			"name": "Topic name.", "uid": "Unique ID, which changes if the topic is recreated.", "create_time": "Creation time.", "meta_version": "Increases with every change.",
+			"labels": "User-defined labels.", "deletion_protection": "Whether deletion is refused.", "initial_ranges": "Number of ranges at creation.",
+			"policy": "Name of the topic's policy.", "active_ranges": "Number of ranges that accept writes.",
 		},
 		fetchPage: func(ctx context.Context, c *cluster, prefix string, page *v1.PageRequest) (proto.Message, error) {
 			return c.Admin().ListTopics(ctx, &v1.ListTopicsRequest{Prefix: prefix, Page: page})
 		},
 	},
 	{
-		name: "malachi_storage_policies", about: "Policies by name.", field: "policies", of: &v1.Policy{},
+		name: "malachi_storage_policies", about: "The policies, sorted by name.", field: "policies", of: &v1.Policy{},
 		fields: map[string]string{
-			"name": "Its name.", "version": "Rises with every change.", "settings": "What it sets itself; null is inherited.", "effective": "Every setting with the value that counts.",
-			"origins": "By the name of each setting, where its value comes from: `policy`, `default` or `built in`.", "quorum": "How many copies acknowledge a record.",
+			"name": "Policy name.", "version": "Increases with every change.", "settings": "Explicit settings; null means inherited.", "effective": "All settings after inheritance.",
+			"origins": "Source of each setting: `policy`, `default` or `built in`.", "quorum": "Number of replicas that must fsync a write.",
 		},
 		fetchPage: func(ctx context.Context, c *cluster, _ string, page *v1.PageRequest) (proto.Message, error) {
 			return c.Admin().ListPolicies(ctx, &v1.ListPoliciesRequest{Page: page})
@@ -58,17 +58,17 @@ var lists = []list{
 	{
 		name: "malachi_brokers", about: "Brokers of the cluster.", field: "brokers", of: &v1.Broker{},
 		fields: map[string]string{
-			"id": "Its id.", "boot": "How often it has started.", "state": "`serving`, `degraded`, `storage_failed`, `disk_full` or `disk_hung`; empty if it does not answer.", "disk_free_bytes": "Free space where its data is.",
-			"disk_total_bytes": "All space there.", "administrative_state": "What was asked of it: `active`, `draining` or `decommissioning`.", "alive": "Whether the answering broker sees it.",
-			"absent": "For how long it has been gone.", "addresses": "`api`, `ops`, `rpc`, `raft` and `gossip`, as host:port.", "attributes": "Attributes such as `zone`.",
-			"version": "Its version.", "level": "The highest level that it understands.", "waits": "What a drain or decommission still waits for.",
+			"id": "Broker ID.", "boot": "Number of times the broker has started.", "state": "`serving`, `degraded`, `storage_failed`, `disk_full` or `disk_hung`; empty if unreachable.", "disk_free_bytes": "Free space on the data disk.",
+			"disk_total_bytes": "Size of the data disk.", "administrative_state": "`active`, `draining` or `decommissioning`.", "alive": "Whether the responding broker considers this broker alive.",
+			"absent": "How long the broker has been offline.", "addresses": "`api`, `ops`, `rpc`, `raft` and `gossip`, as host:port.", "attributes": "Attributes such as `zone`.",
+			"version": "Software version.", "level": "Highest supported feature level.", "waits": "Blockers of a drain or decommission.",
 		},
 		fetchPage: fetchClusterStatus,
 	},
 	{
-		name: "malachi_cluster", about: "The cluster as a whole.", of: &v1.GetClusterStatusResponse{},
+		name: "malachi_cluster", about: "Cluster-wide properties.", of: &v1.GetClusterStatusResponse{},
 		fields: map[string]string{
-			"cluster_id": "Its id.", "level": "The level of its commands and formats.", "vnodes": "Metadata groups over which topics are spread.", "version": "Version of the answering broker.",
+			"cluster_id": "Cluster ID.", "level": "Feature level.", "vnodes": "Number of metadata shards.", "version": "Software version of the responding broker.",
 		},
 		fetchPage: fetchClusterStatus,
 	},
@@ -103,11 +103,11 @@ func (s *source) Schema(_ context.Context, _ datasource.SchemaRequest, resp *dat
 	resp.Schema = schema.Schema{Description: s.about, Attributes: fields}
 	if s.field != "" {
 		resp.Schema.Attributes = map[string]schema.Attribute{
-			s.field: schema.ListNestedAttribute{Computed: true, NestedObject: schema.NestedAttributeObject{Attributes: fields}, Description: "All of them."},
+			s.field: schema.ListNestedAttribute{Computed: true, NestedObject: schema.NestedAttributeObject{Attributes: fields}, Description: "The matching entries."},
 		}
 	}
 	if s.prefix {
-		resp.Schema.Attributes["prefix"] = schema.StringAttribute{Optional: true, Description: "Only those whose name begins so."}
+		resp.Schema.Attributes["prefix"] = schema.StringAttribute{Optional: true, Description: "List only names with this prefix."}
 	}
 }
 
@@ -163,7 +163,7 @@ func (l list) valuesOf(m protoreflect.Message) map[string]attr.Value {
 	return out
 }
 
-// settingTypes are those of a policy's settings.
+// settingTypes returns the Terraform type of each policy setting.
 func settingTypes() map[string]attr.Type {
 	out := map[string]attr.Type{}
 	for _, f := range settings.All {
@@ -190,7 +190,7 @@ func computedAttribute(t attr.Type, about string) schema.Attribute {
 	return schema.StringAttribute{Computed: true, Description: about}
 }
 
-// typeOf is how a field of the API is shown: times, durations and sizes of settings as text, maps and lists of texts as such.
+// typeOf maps an API field to its Terraform type. Times and durations become strings.
 func typeOf(f protoreflect.FieldDescriptor) attr.Type {
 	switch {
 	case f.IsMap():

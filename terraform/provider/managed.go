@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/internal/values"
 )
 
-// managed is what all resources have. The cluster is nil while Terraform only validates.
+// managed is embedded in all resources. Its cluster is nil during validation.
 type managed struct{ cluster *cluster }
 
 // Configure implements resource.ResourceWithConfigure.
@@ -22,7 +22,7 @@ func (m *managed) Configure(_ context.Context, req resource.ConfigureRequest, _ 
 	m.cluster, _ = req.ProviderData.(*cluster)
 }
 
-// ImportState implements resource.ResourceWithImportState for what has a name of its own.
+// ImportState implements resource.ResourceWithImportState for resources identified by name.
 func (*managed) ImportState(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
 	if req.ID == "" {
 		resp.Diagnostics.AddError("import \"\": want a name, such as orders", "")
@@ -31,11 +31,11 @@ func (*managed) ImportState(ctx context.Context, req resource.ImportStateRequest
 	resource.ImportStatePassthroughID(ctx, path.Root("name"), req, resp)
 }
 
-// rule is a rule of the API on a text, as a validator. Its errors name what the text is, and quote it.
+// rule adapts one of the API's validation functions to validator.String.
 type rule func(string) error
 
 // Description implements validator.String.
-func (rule) Description(context.Context) string { return "what the API takes" }
+func (rule) Description(context.Context) string { return "must be valid for the Malachi API" }
 
 // MarkdownDescription implements validator.String.
 func (r rule) MarkdownDescription(ctx context.Context) string { return r.Description(ctx) }
@@ -50,7 +50,7 @@ func (r rule) ValidateString(_ context.Context, req validator.StringRequest, res
 	}
 }
 
-// warnOfDataLoss warns of what a change deletes as soon as it is applied.
+// warnOfDataLoss adds a warning if a change would delete records immediately.
 func warnOfDataLoss(diags *diag.Diagnostics, what string, topics []*v1.PolicyEffect) {
 	var bytes uint64
 	var of []string
@@ -66,5 +66,5 @@ func warnOfDataLoss(diags *diag.Diagnostics, what string, topics []*v1.PolicyEff
 	if n := len(of); n > 10 {
 		of = append(of[:10], fmt.Sprintf("%d more", n-10))
 	}
-	diags.AddWarning(fmt.Sprintf("%s deletes %s of records at once: there is no way back", what, values.RoughSize(bytes)), "Topics: "+strings.Join(of, ", ")+".")
+	diags.AddWarning(fmt.Sprintf("%s immediately deletes %s of records; this cannot be undone", what, values.RoughSize(bytes)), "Topics: "+strings.Join(of, ", ")+".")
 }

@@ -24,10 +24,10 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 )
 
-// defaultPolicy is the policy that always exists.
+// defaultPolicy always exists.
 const defaultPolicy = "default"
 
-// policy has an attribute for each setting, under its name. One that is null is inherited.
+// policy is the malachi_storage_policy resource. Each setting is an attribute, and null means inherited.
 type policy struct{ managed }
 
 // Metadata implements resource.Resource.
@@ -39,7 +39,7 @@ func (*policy) Metadata(_ context.Context, _ resource.MetadataRequest, resp *res
 func (*policy) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
 	attributes := map[string]schema.Attribute{
 		"name": schema.StringAttribute{Required: true, Validators: []validator.String{rule(metadata.ValidPolicyName)}, PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()},
-			Description: "As names of topics. Another name is another policy."},
+			Description: "Policy name. It follows the rules for topic names. A change replaces the policy."},
 	}
 	for _, f := range settings.All {
 		about := strings.ToUpper(f.Usage[:1]) + f.Usage[1:] + "."
@@ -53,12 +53,12 @@ func (*policy) Schema(_ context.Context, _ resource.SchemaRequest, resp *resourc
 		}
 	}
 	resp.Schema = schema.Schema{
-		Description: "A policy: how topics are kept. What is not set is inherited from the policy `default`. Import it by its name; `default` always exists, so it is imported, too.",
+		Description: "A policy. Unset attributes are inherited from `default`, which always exists. Import a policy by its name.",
 		Attributes:  attributes,
 	}
 }
 
-// attributeText is a value of an attribute as package settings reads it.
+// attributeText formats an attribute for settings.Setting.Parse.
 func attributeText(v attr.Value) string {
 	switch v := v.(type) {
 	case types.Int64:
@@ -71,7 +71,7 @@ func attributeText(v attr.Value) string {
 	return ""
 }
 
-// settingValue is a setting as a value of its attribute; null if it is not set.
+// settingValue converts a setting to an attribute value, or null if it is unset.
 func settingValue(f settings.Setting, s *v1.PolicySettings) attr.Value {
 	set, text := f.IsSet(s), ""
 	if set {
@@ -95,17 +95,17 @@ func settingValue(f settings.Setting, s *v1.PolicySettings) attr.Value {
 	return types.StringNull()
 }
 
-// isEquivalent reports whether two words say the same.
+// isEquivalent reports whether a and b parse to the same value, such as 1d and 24h.
 func isEquivalent(f settings.Setting, a, b string) bool {
 	x, y := &v1.PolicySettings{}, &v1.PolicySettings{}
 	return f.Parse(x, a) == nil && f.Parse(y, b) == nil && proto.Equal(x, y)
 }
 
-// sameMeaning plans no change where the same is said in other words.
+// sameMeaning suppresses the diff between equivalent values.
 type sameMeaning settings.Setting
 
 // Description implements planmodifier.String.
-func (sameMeaning) Description(context.Context) string { return "the same in other words is no change" }
+func (sameMeaning) Description(context.Context) string { return "equivalent values cause no change" }
 
 // MarkdownDescription implements planmodifier.String.
 func (m sameMeaning) MarkdownDescription(ctx context.Context) string { return m.Description(ctx) }
@@ -117,16 +117,16 @@ func (m sameMeaning) PlanModifyString(_ context.Context, req planmodifier.String
 	}
 }
 
-// attributes are those of a configuration, plan or state.
+// attributes is a configuration, plan or state.
 type attributes interface {
 	GetAttribute(ctx context.Context, p path.Path, target any) diag.Diagnostics
 }
 
-// policyModel is what a configuration, plan or state says of a policy.
+// policyModel is a policy as read from a configuration, plan or state.
 type policyModel struct {
 	name types.String
 	set  *v1.PolicySettings
-	// unknown reports a setting that is known in the apply only.
+	// unknown is set if a setting is known only after the apply.
 	unknown bool
 }
 
@@ -148,7 +148,7 @@ func readPolicyModel(ctx context.Context, from attributes, diags *diag.Diagnosti
 	return w
 }
 
-// removedSettings are the settings of now that are inherited in next.
+// removedSettings returns the names of the settings that are set in now but not in next.
 func removedSettings(now, next *v1.PolicySettings) (unset []string) {
 	for _, f := range settings.All {
 		if f.IsSet(now) && !f.IsSet(next) {
@@ -163,7 +163,7 @@ func (*policy) ValidateConfig(ctx context.Context, req resource.ValidateConfigRe
 	readPolicyModel(ctx, req.Config, &resp.Diagnostics)
 }
 
-// ModifyPlan implements resource.ResourceWithModifyPlan: it refuses what the apply would, and tells what would be lost.
+// ModifyPlan implements resource.ResourceWithModifyPlan. It validates the change and warns of data loss.
 func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	diags := &resp.Diagnostics
 	if p.cluster == nil {
@@ -183,7 +183,7 @@ func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest,
 	}
 	if req.Plan.Raw.IsNull() {
 		if now.name.ValueString() == defaultPolicy {
-			diags.AddWarning("policy \"default\" always exists: Terraform forgets it, and it stays as it is", "")
+			diags.AddWarning("policy \"default\" always exists: it is removed from the state but not changed", "")
 		}
 		return
 	}
@@ -194,7 +194,7 @@ func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest,
 	if !next.name.Equal(now.name) {
 		now.set = &v1.PolicySettings{}
 		if p.cluster.isManaged("policy", next.name.ValueString()) {
-			return // by one of the same name, which then changes nothing or is refused, as topics are bound to it
+			return // a replacement affects no topics, because a policy in use cannot be deleted
 		}
 		if !p.planCreate(ctx, next.name.ValueString(), diags) {
 			return
@@ -206,7 +206,7 @@ func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest,
 	call := &v1.PreviewPolicyRequest{Name: next.name.ValueString(), Create: !next.name.Equal(now.name)}
 	if next.unknown {
 		p.cluster.recordPlannedChange(call)
-		diags.AddWarning(fmt.Sprintf("policy %s has settings that are known after the apply: whether they are valid, and what they delete, is left out", next.name), "")
+		diags.AddWarning(fmt.Sprintf("policy %s has settings that are known after the apply: validity and data loss were not checked", next.name), "")
 		return
 	}
 	call.Settings, call.Unset = next.set, removedSettings(now.set, next.set)
@@ -215,7 +215,7 @@ func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest,
 		return p.cluster.Admin().PreviewPolicy(ctx, call)
 	})
 	switch {
-	case call.Create && reasonOf(err) == v1.Reason_POLICY_NOT_FOUND: // by a broker that is older than this field of the request
+	case call.Create && reasonOf(err) == v1.Reason_POLICY_NOT_FOUND: // older brokers ignore Create
 	case err != nil:
 		addSettingErrors(err, diags)
 	default:
@@ -223,7 +223,7 @@ func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest,
 	}
 }
 
-// planCreate sees whether a name is free. False: it is not, or no broker answers.
+// planCreate reports whether a broker confirms that the name is unused.
 func (p *policy) planCreate(ctx context.Context, name string, diags *diag.Diagnostics) bool {
 	_, answered, err := callIfReachable(ctx, p.cluster, diags, "describe policy", func(ctx context.Context) (*v1.Policy, error) { return p.describe(ctx, name) })
 	switch {
@@ -234,18 +234,18 @@ func (p *policy) planCreate(ctx context.Context, name string, diags *diag.Diagno
 	case err != nil:
 		diags.AddError(errorText(err), "")
 	default:
-		diags.AddAttributeError(path.Root("name"), fmt.Sprintf("name %q: there is a policy of that name: import it, or take another name", name), "")
+		diags.AddAttributeError(path.Root("name"), fmt.Sprintf("policy %q already exists: import it, or choose another name", name), "")
 	}
 	return false
 }
 
-// describe is a call without patience.
+// describe fetches a policy without retries.
 func (p *policy) describe(ctx context.Context, name string) (*v1.Policy, error) {
 	resp, err := p.cluster.Admin().DescribePolicy(ctx, &v1.DescribePolicyRequest{Name: name})
 	return resp.GetPolicy(), err
 }
 
-// rejectUnsupportedSettings refuses settings that the broker would pass over in silence, because it is older than they are.
+// rejectUnsupportedSettings fails on settings that an older broker would silently ignore.
 func (p *policy) rejectUnsupportedSettings(ctx context.Context, set *v1.PolicySettings, diags *diag.Diagnostics) {
 	known, err := callWithRetry(ctx, p.cluster, callTimeout, "describe policy", func(ctx context.Context) (*v1.Policy, error) { return p.describe(ctx, defaultPolicy) })
 	if err != nil {
@@ -254,13 +254,13 @@ func (p *policy) rejectUnsupportedSettings(ctx context.Context, set *v1.PolicySe
 	}
 	for _, f := range settings.All {
 		if f.IsSet(set) && !f.IsSet(known.GetEffective()) {
-			diags.AddAttributeError(path.Root(f.Name), fmt.Sprintf("%s %q: the broker at %s does not know this setting, as it is older than the provider: upgrade it, or leave the setting out",
+			diags.AddAttributeError(path.Root(f.Name), fmt.Sprintf("%s %q: the broker at %s is too old for this setting: upgrade it, or remove the setting",
 				f.Name, f.Text(set), p.cluster.servers), "")
 		}
 	}
 }
 
-// addSettingErrors puts each fault of a policy that is refused on the attribute that it names first.
+// addSettingErrors attaches each validation error to the first attribute that it names.
 func addSettingErrors(err error, diags *diag.Diagnostics) {
 	text, blamed := errorText(err), false
 	for part := range strings.SplitSeq(text, "; ") {
@@ -298,7 +298,7 @@ func (p *policy) Create(ctx context.Context, req resource.CreateRequest, resp *r
 	resp.State.Raw = req.Plan.Raw // nothing of a policy is computed
 }
 
-// Read implements resource.Resource. What the broker says in other words than the state stays as it is.
+// Read implements resource.Resource. It keeps the state's spelling of equivalent values.
 func (p *policy) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
 	var name types.String
 	if resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...); resp.Diagnostics.HasError() {
@@ -353,8 +353,8 @@ func (p *policy) Delete(ctx context.Context, req resource.DeleteRequest, resp *r
 	switch reasonOf(err) {
 	case v1.Reason_POLICY_NOT_FOUND:
 	case v1.Reason_CONFLICT:
-		resp.Diagnostics.AddError(errorText(err)+": bind them to another policy, apply that, and remove this one after it. To do both at once, or to rename it, set lifecycle { create_before_destroy = true } "+
-			"and apply that first. If the topics go, too, let them refer to it, as in policy = malachi_storage_policy.week.name", "")
+		resp.Diagnostics.AddError(errorText(err)+": bind them to another policy and apply that first. To do both in one apply, or to rename the policy, "+
+			"first apply lifecycle { create_before_destroy = true }. To destroy the topics too, reference the policy in them", "")
 	default:
 		if err != nil {
 			resp.Diagnostics.AddError(errorText(err), "")

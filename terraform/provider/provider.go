@@ -1,7 +1,6 @@
-// Package provider is Malachi's Terraform provider. It is a client of the public API like any other: what is valid, the broker says, or the functions by which it
-// decides.
+// Package provider is Malachi's Terraform provider. It uses the public API, and leaves validation to the broker and the broker's validation functions.
 //
-// Terraform starts it for each plan and each apply, and calls it from several goroutines. It keeps nothing on disk: the state is Terraform's.
+// Terraform starts it for each plan and apply, and calls it concurrently. It stores nothing on disk.
 package provider
 
 import (
@@ -19,7 +18,7 @@ import (
 // Address is the provider's name in Terraform.
 const Address = "registry.terraform.io/malachilog/malachi"
 
-// Serve answers Terraform until that ends the process.
+// Serve runs the provider until Terraform stops the process.
 func Serve(ctx context.Context, version string) error {
 	return providerserver.Serve(ctx, func() provider.Provider { return malachi{version} }, providerserver.ServeOpts{Address: Address})
 }
@@ -34,12 +33,12 @@ func (m malachi) Metadata(_ context.Context, _ provider.MetadataRequest, resp *p
 // Schema implements provider.Provider.
 func (malachi) Schema(_ context.Context, _ provider.SchemaRequest, resp *provider.SchemaResponse) {
 	resp.Schema = schema.Schema{
-		Description: "Where the cluster is.",
+		Description: "Connection settings.",
 		Attributes: map[string]schema.Attribute{
-			"server": schema.StringAttribute{Optional: true, Description: "Brokers of the cluster, such as `http://10.0.0.1:4040`, with commas between them. " +
-				"Without it, the environment variable `MALACHI_SERVER` counts, and without that `127.0.0.1:4040`."},
-			"tls_ca": schema.StringAttribute{Optional: true, Description: "PEM file with the authorities that sign the brokers' certificates. " +
-				"Without it, `MALACHI_TLS_CA` counts, and without that the authorities that this machine knows."},
+			"server": schema.StringAttribute{Optional: true, Description: "Comma-separated broker addresses, such as `http://10.0.0.1:4040`. " +
+				"Defaults to `MALACHI_SERVER`, or `127.0.0.1:4040`."},
+			"tls_ca": schema.StringAttribute{Optional: true, Description: "PEM file with the CAs to trust. " +
+				"Defaults to `MALACHI_TLS_CA`, or the system's CAs."},
 		},
 	}
 }

@@ -51,18 +51,18 @@ func (*topic) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 		Description: "A topic. Import it by its name.",
 		Attributes: map[string]schema.Attribute{
 			"name": schema.StringAttribute{Required: true, Validators: []validator.String{rule(metadata.ValidTopicName)}, PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()},
-				Description: "1 to 249 of letters, digits, `.`, `_` and `-`. Another name is another topic: the old one is deleted with its records."},
+				Description: "1 to 249 letters, digits, `.`, `_` or `-`, starting with a letter or digit. A change replaces the topic and deletes its records."},
 			"ranges": schema.Int64Attribute{Optional: true, Computed: true, PlanModifiers: []planmodifier.Int64{int64planmodifier.UseStateForUnknown()},
-				Description: "How many ranges share the work: a power of two, up to 256 for a new topic and 2048 later. A change splits or merges ranges while records are written and read. " +
-					"That a topic has more because of its load is no change. Without it, a topic begins with 1."},
+				Description: "Minimum number of ranges: a power of two, up to 256 at creation and 2048 later. Defaults to 1. " +
+					"A change splits or merges ranges online. Automatic splits are not drift."},
 			"labels": schema.MapAttribute{Optional: true, Computed: true, ElementType: types.StringType, Default: mapdefault.StaticValue(types.MapValueMust(types.StringType, nil)),
-				Description: "Free text for people and tools."},
+				Description: "User-defined labels."},
 			"deletion_protection": schema.BoolAttribute{Optional: true, Computed: true, Default: booldefault.StaticBool(true),
-				Description: "Refuses to delete the topic, whoever asks. To delete it, set this to false and apply that first. Without it, a topic is protected."},
+				Description: "Refuse deletion by any client. Defaults to true; apply false before you delete the topic."},
 			"policy": schema.StringAttribute{Optional: true, Computed: true, Default: stringdefault.StaticString(defaultPolicy), Validators: []validator.String{rule(metadata.ValidPolicyName)},
-				Description: "Name of the policy that says how it is kept. Without it, `default`."},
-			"uid":         schema.StringAttribute{Computed: true, PlanModifiers: kept, Description: "Tells it from others that have had its name."},
-			"create_time": schema.StringAttribute{Computed: true, PlanModifiers: kept, Description: "When it was created."},
+				Description: "Name of the topic's policy. Defaults to `default`."},
+			"uid":         schema.StringAttribute{Computed: true, PlanModifiers: kept, Description: "Unique ID, which changes if the topic is recreated."},
+			"create_time": schema.StringAttribute{Computed: true, PlanModifiers: kept, Description: "Creation time."},
 		},
 	}
 }
@@ -81,7 +81,7 @@ func (*topic) ValidateConfig(ctx context.Context, req resource.ValidateConfigReq
 	known := map[string]string{}
 	for key, v := range labels.Elements() {
 		if v.IsNull() {
-			resp.Diagnostics.AddAttributeError(path.Root("labels"), fmt.Sprintf("labels: %q is null: leave it out, or give it a text", key), "")
+			resp.Diagnostics.AddAttributeError(path.Root("labels"), fmt.Sprintf("labels: %q is null: remove it, or give it a value", key), "")
 		} else if s, ok := v.(types.String); ok {
 			known[key] = s.ValueString()
 		}
@@ -91,7 +91,7 @@ func (*topic) ValidateConfig(ctx context.Context, req resource.ValidateConfigReq
 	}
 }
 
-// ModifyPlan implements resource.ResourceWithModifyPlan: it refuses what the apply would, and tells what would be lost.
+// ModifyPlan implements resource.ResourceWithModifyPlan. It validates the change and warns of data loss.
 func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	var now, next topicModel
 	create, destroy := req.State.Raw.IsNull(), req.Plan.Raw.IsNull()
@@ -114,7 +114,7 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 		t.planDelete(ctx, now.Name.ValueString(), "", &resp.Diagnostics)
 	default:
 		if next.Policy.IsUnknown() {
-			resp.Diagnostics.AddAttributeWarning(path.Root("policy"), fmt.Sprintf("the policy of topic %s is known after the apply: what it deletes is left out", now.Name.ValueString()), "")
+			resp.Diagnostics.AddAttributeWarning(path.Root("policy"), fmt.Sprintf("the policy of topic %s is known after the apply: data loss was not checked", now.Name.ValueString()), "")
 		} else if !next.Policy.Equal(now.Policy) {
 			t.planBind(ctx, now.Name.ValueString(), next.Policy.ValueString(), &resp.Diagnostics)
 		}
@@ -124,13 +124,13 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 	}
 }
 
-// planRanges refuses what a broker would pass over in silence, because it is older than splits, and what the cluster's level lacks.
+// planRanges rejects a resize that an old broker would silently ignore, or that the feature level does not allow.
 func (t *topic) planRanges(ctx context.Context, name string, ranges types.Int64, diags *diag.Diagnostics) {
 	found, err := callWithRetry(ctx, t.cluster, callTimeout, "describe topic", func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
 	if err != nil {
 		diags.AddError(errorText(err), "")
 	} else if found.GetTopic().GetActiveRanges() == 0 {
-		diags.AddAttributeError(path.Root("ranges"), fmt.Sprintf("ranges %s: the broker at %s cannot change the ranges of a topic, as it is older than the provider: upgrade it, or leave them at %d",
+		diags.AddAttributeError(path.Root("ranges"), fmt.Sprintf("ranges %s: the broker at %s is too old to resize a topic: upgrade it, or keep %d",
 			ranges, t.cluster.servers, found.GetTopic().GetInitialRanges()), "")
 	} else {
 		t.cluster.requireLevel(ctx, metadata.LevelReplace, diags)
@@ -148,7 +148,7 @@ func (t *topic) planCreate(ctx context.Context, next topicModel, diags *diag.Dia
 	}
 	name := next.Name.ValueString()
 	if t.cluster.isManaged("topic", name) {
-		t.planDelete(ctx, name, "; if Terraform calls it tainted, run terraform untaint instead; if two resources have this name, give one of them another", diags)
+		t.planDelete(ctx, name, "; if it is tainted, run terraform untaint instead; if two resources have this name, rename one", diags)
 		return
 	}
 	_, answered, err := callIfReachable(ctx, t.cluster, diags, "describe topic", func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
@@ -159,11 +159,11 @@ func (t *topic) planCreate(ctx context.Context, next topicModel, diags *diag.Dia
 	case err != nil:
 		diags.AddError(errorText(err), "")
 	default:
-		diags.AddAttributeError(path.Root("name"), fmt.Sprintf("name %q: there is a topic of that name: import it, or take another name", name), "")
+		diags.AddAttributeError(path.Root("name"), fmt.Sprintf("topic %q already exists: import it, or choose another name", name), "")
 	}
 }
 
-// planPolicy tells of a policy that is neither there nor planned already. The apply may come to it before the topic all the same.
+// planPolicy warns of a policy that neither exists nor is planned. It is not an error, because the apply may still create the policy first.
 func (t *topic) planPolicy(ctx context.Context, name types.String, diags *diag.Diagnostics) {
 	if name.IsUnknown() || name.ValueString() == defaultPolicy || t.cluster.plannedChange(name.ValueString()).GetCreate() {
 		return
@@ -172,11 +172,11 @@ func (t *topic) planPolicy(ctx context.Context, name types.String, diags *diag.D
 		return t.cluster.Admin().DescribePolicy(ctx, &v1.DescribePolicyRequest{Name: name.ValueString()})
 	})
 	if reasonOf(err) == v1.Reason_POLICY_NOT_FOUND {
-		diags.AddAttributeWarning(path.Root("policy"), fmt.Sprintf("policy %s is not there yet: %s", name, hints[v1.Reason_POLICY_NOT_FOUND]), "")
+		diags.AddAttributeWarning(path.Root("policy"), fmt.Sprintf("policy %s does not exist yet: %s", name, hints[v1.Reason_POLICY_NOT_FOUND]), "")
 	}
 }
 
-// planDelete is for a topic that goes, or is replaced by another one. How else it may have come to that is said where it is protected.
+// planDelete rejects the deletion of a protected topic, appending otherwise to the error, and warns if records would be lost.
 func (t *topic) planDelete(ctx context.Context, name, otherwise string, diags *diag.Diagnostics) {
 	found, err := callWithRetry(ctx, t.cluster, callTimeout, "describe topic", func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
 	if reasonOf(err) == v1.Reason_TOPIC_NOT_FOUND {
@@ -193,11 +193,11 @@ func (t *topic) planDelete(ctx context.Context, name, otherwise string, diags *d
 	if found.GetTopic().GetDeletionProtection() {
 		diags.AddError(fmt.Sprintf("topic %s%s is protected: to delete it, set deletion_protection = false and run terraform apply first%s", name, records, otherwise), "")
 	} else if records != "" {
-		diags.AddWarning(fmt.Sprintf("topic %s%s is deleted: there is no way back", name, records), "")
+		diags.AddWarning(fmt.Sprintf("topic %s%s will be deleted; this cannot be undone", name, records), "")
 	}
 }
 
-// countRecords is how many records a topic has. Offsets that hold none count, too.
+// countRecords estimates a topic's records by counting offsets.
 func countRecords(d *v1.DescribeTopicResponse) (n uint64) {
 	for _, r := range d.GetRanges() {
 		n += max(r.GetCommittedEnd(), r.GetSealedEnd(), r.GetStart()) - r.GetStart()
@@ -213,7 +213,7 @@ func (t *topic) planBind(ctx context.Context, name, policy string, diags *diag.D
 	})
 	switch {
 	case reasonOf(err) == v1.Reason_POLICY_NOT_FOUND:
-		diags.AddAttributeWarning(path.Root("policy"), fmt.Sprintf("policy %q is not there yet: what it deletes of topic %s cannot be told. If Terraform creates it, refer to it, as in policy = malachi_storage_policy.week.name", policy, name), "")
+		diags.AddAttributeWarning(path.Root("policy"), fmt.Sprintf("policy %q does not exist yet, so data loss in topic %s was not checked. If Terraform creates it, reference it as in policy = malachi_storage_policy.week.name", policy, name), "")
 	case err != nil:
 		diags.AddAttributeError(path.Root("policy"), errorText(err), "")
 	default:
@@ -221,7 +221,7 @@ func (t *topic) planBind(ctx context.Context, name, policy string, diags *diag.D
 	}
 }
 
-// describe is a call without patience.
+// describe fetches a topic without retries.
 func (t *topic) describe(ctx context.Context, name string) (*v1.DescribeTopicResponse, error) {
 	return t.cluster.Admin().DescribeTopic(ctx, &v1.DescribeTopicRequest{Name: name})
 }
@@ -248,7 +248,7 @@ func (t *topic) Create(ctx context.Context, req resource.CreateRequest, resp *re
 	resp.Diagnostics.Append(resp.State.Set(ctx, m)...)
 }
 
-// setFromTopic fills in what the broker says.
+// setFromTopic copies the broker's values into the model.
 func (m *topicModel) setFromTopic(t *v1.Topic) {
 	labels := map[string]attr.Value{}
 	for k, v := range t.GetLabels() {
@@ -262,8 +262,7 @@ func (m *topicModel) setFromTopic(t *v1.Topic) {
 	}
 }
 
-// rangesOf is how many ranges a topic has, as they can be asked for: what somebody has split by hand is no power of two. A broker that cannot split says only how many
-// there were at first.
+// rangesOf returns the number of active ranges, rounded down to a power of two. Old brokers report only the initial number.
 func rangesOf(t *v1.Topic) types.Int64 {
 	return types.Int64Value(int64(1) << (bits.Len32(uint32(max(cmp.Or(t.GetActiveRanges(), t.GetInitialRanges()), 1))) - 1))
 }
@@ -286,7 +285,7 @@ func (t *topic) Read(ctx context.Context, req resource.ReadRequest, resp *resour
 	default:
 		t.cluster.markManaged("topic", m.Name.ValueString())
 		m.setFromTopic(found.GetTopic())
-		if has := rangesOf(found.GetTopic()); has.ValueInt64() < m.Ranges.ValueInt64() { // more is what its load has made, and no drift
+		if has := rangesOf(found.GetTopic()); has.ValueInt64() < m.Ranges.ValueInt64() { // more ranges come from automatic splits and are not drift
 			m.Ranges = has
 		}
 		resp.Diagnostics.Append(resp.State.Set(ctx, m)...)
@@ -328,7 +327,7 @@ func (t *topic) Update(ctx context.Context, req resource.UpdateRequest, resp *re
 	resp.Diagnostics.Append(resp.State.Set(ctx, next)...)
 }
 
-// Delete implements resource.Resource. The uid: what is deleted is what was planned, not a topic made under the name since.
+// Delete implements resource.Resource. It deletes by UID, which protects a topic recreated since the plan.
 func (t *topic) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var m topicModel
 	if resp.Diagnostics.Append(req.State.Get(ctx, &m)...); resp.Diagnostics.HasError() {

@@ -17,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// adminCalls is how many topics are made or deleted at once.
+// adminCalls limits concurrent topic creations and deletions.
 const adminCalls = 16
 
 // Bench is one run against one broker.
@@ -32,9 +32,9 @@ type Bench struct {
 	topics  []string
 	streams []*stream
 	refused atomic.Int64
-	// open gives a reader of a topic. A test of the checker puts a liar in its place.
+	// open returns a consumer. Tests of the verifier substitute a faulty one.
 	open func(topic string, cfg client.ConsumeConfig) (reader, error)
-	// onAck, if not nil, is told when each record that the SDK has sent was due, and acknowledged. It runs on many goroutines.
+	// onAck, if not nil, receives the scheduled and acknowledgement time of each record sent through the SDK. It is called concurrently.
 	onAck func(due, at time.Time)
 }
 
@@ -64,8 +64,7 @@ func New(cfg Config) (*Bench, error) {
 	return b, nil
 }
 
-// Run makes the topics, writes, reads everything back, and removes the topics. A run in which anything failed has a report too, which
-// says so and holds no rates (INV-H3). The error is nil unless the run could not begin, or ctx has ended.
+// Run creates the topics, produces, verifies, and deletes the topics. A failed run returns a report with its failures and no figures (INV-H3). Errors are for setup, cleanup and cancellation.
 func (b *Bench) Run(ctx context.Context) (_ *Report, err error) {
 	defer b.release()
 	defer func() { err = errors.Join(err, b.client.Close(context.WithoutCancel(ctx))) }()
@@ -86,7 +85,7 @@ func (b *Bench) Run(ctx context.Context) (_ *Report, err error) {
 	return r, nil
 }
 
-// measure fills the report, or says what failed.
+// measure runs the load and the verification, and fills in the report.
 func (b *Bench) measure(ctx context.Context, r *Report) error {
 	if err := b.warmUp(ctx); err != nil {
 		return fmt.Errorf("warm up: %w", err)
@@ -126,8 +125,7 @@ func (b *Bench) measure(ctx context.Context, r *Report) error {
 	return nil
 }
 
-// warmUp writes one record to every topic, so that segments and connections are there before the clock runs. It is verified like all
-// others.
+// warmUp writes one record to every topic, so that segments and connections exist before timing starts. These records are verified too.
 func (b *Bench) warmUp(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(adminCalls)
@@ -181,7 +179,7 @@ func (b *Bench) eachTopic(ctx context.Context, do func(context.Context, string) 
 	return g.Wait()
 }
 
-// MakeTopics makes n topics with one record each and leaves them there, for measurements of what a broker needs when it is idle.
+// MakeTopics creates n topics with one record each, for measuring an idle broker.
 func MakeTopics(ctx context.Context, server string, n int) error {
 	b, err := New(Config{Server: server, Topics: n, Keys: 1, Keep: true})
 	if err != nil {

@@ -1,8 +1,6 @@
-// Package bench is Malachi's load generator: it writes records to a broker, reads every one back, and reports how fast that went, only
-// if everything acknowledged was there, once, unchanged and in order per key.
+// Package bench is the load generator. It reports throughput and latency only if every acknowledged record is read back exactly once, unchanged and in order per key.
 //
-// A Bench is used once, by one goroutine; Run owns every goroutine it starts and returns after the last has left. Nothing is kept on
-// disk. Suite runs the project's speed targets one after another, each against a broker process of its own.
+// A Bench is used once, by one goroutine, and Run owns all goroutines that it starts. Suite measures the project's performance targets, each against fresh broker processes.
 package bench
 
 import (
@@ -14,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// Config is one run. Zero values stand for the defaults.
+// Config describes a run. Zero values select the defaults.
 type Config struct {
 	// Server is the base URL of the broker's API. Required.
 	Server string
@@ -22,41 +20,38 @@ type Config struct {
 	Ops string
 	// RecordBytes is the size of a record's key and value together; at least MinRecordBytes; 0 means 1024.
 	RecordBytes int
-	// Batch is the number of records per explicit batch, which is a request of its own; a producer has one under way. 0: the SDK makes
-	// the batches, as in any program.
+	// Batch is the number of records per request, with one request in flight per producer. 0 lets the SDK batch.
 	Batch int
-	// InFlight bounds the records that one producer has under way when the SDK makes the batches; 1 is one record at a time. 0: only the
-	// SDK's buffer bounds it.
+	// InFlight limits each producer's unacknowledged records with SDK batching. 0 leaves only the SDK's buffer limit.
 	InFlight int
-	// Producers are streams of records, each with keys of its own; 0 means 1.
+	// Producers is the number of record streams, each with its own keys; 0 means 1.
 	Producers int
 	// Keys is the number of keys of a producer; 0 means 16.
 	Keys int
-	// Topics are written in turn by each producer; 0 means 1.
+	// Topics is the number of topics, written round-robin; 0 means 1.
 	Topics int
 	// Ranges is the number of ranges of a topic, a power of two; 0 means 1.
 	Ranges int
-	// Consumers read every topic while it is written. Whatever their number, everything is verified.
+	// Consumers is the number of concurrent consumers per topic. Records are verified even with 0.
 	Consumers int
-	// Duration ends the writing; 0 means 10 s.
+	// Duration is how long to produce; 0 means 10 s.
 	Duration time.Duration
-	// Records ends the writing after so many records, rounded up to whole batches. 0: only Duration does.
+	// Records limits the number of records, rounded up to whole batches; 0 means no limit.
 	Records int64
-	// Rate is records a second over all producers, sent on time whatever the answers do (open loop): a latency begins when its record was
-	// due. 0: each producer sends the next when it may (closed loop).
+	// Rate is the total records per second of an open loop, where latency counts from the scheduled time. 0 selects a closed loop.
 	Rate float64
 	// Compression is none, s2 or zstd; empty means none. With none the values are random bytes, else words that shrink about threefold.
 	Compression string
-	// ReadPass reads everything once more after the verification, counting only, to tell how fast the SDK reads what was just written.
+	// ReadPass measures read throughput in an extra pass without verification.
 	ReadPass bool
-	// Prefix begins the topics' names; empty means "bench".
+	// Prefix is the prefix of the topic names; empty means "bench".
 	Prefix string
-	// Keep leaves the topics there.
+	// Keep skips deleting the topics.
 	Keep bool
 }
 
 const (
-	// MinRecordBytes holds a key and what a value says of itself.
+	// MinRecordBytes is the size of a key and a value's stamp.
 	MinRecordBytes = keyBytes + stampBytes
 
 	maxProducers = 1024
@@ -88,7 +83,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Validate reports every fault at once, each wrapping storage.ErrInvalid.
+// Validate returns all errors joined, each wrapping storage.ErrInvalid.
 func (c Config) Validate() error {
 	c = c.withDefaults()
 	var faults []error
@@ -115,10 +110,10 @@ func (c Config) Validate() error {
 		fault("ranges is %d, want a power of two", c.Ranges)
 	}
 	if c.Duration < 0 || c.Records < 0 || c.Rate < 0 {
-		fault("duration, records and rate are not below zero")
+		fault("duration, records and rate must not be negative")
 	}
 	if c.Batch > 0 && c.InFlight > 0 {
-		fault("in-flight is for batches that the SDK makes; a producer of explicit batches has one under way")
+		fault("in-flight applies only to SDK batching and cannot be combined with batch")
 	}
 	if n := c.Batch * (c.RecordBytes + 64); n > storage.MaxBatchBytes {
 		fault("a batch of %d records of %d bytes is above the limit of %d bytes", c.Batch, c.RecordBytes, storage.MaxBatchBytes)

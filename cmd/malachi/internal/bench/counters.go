@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-// Names of what is read from the broker's /metrics.
+// Metrics that are scraped from the broker.
 const (
 	metricCPU       = "process_cpu_seconds_total"
 	metricGroups    = "malachi_journal_groups_total"
@@ -24,7 +24,7 @@ const (
 	maxMetricsBytes = 16 << 20
 )
 
-// counters are read before and after.
+// counters is a snapshot of resource usage.
 type counters struct {
 	clientCPU float64
 	server    map[string]float64 // nil if there is no operations port
@@ -43,7 +43,7 @@ func (b *Bench) readCounters(ctx context.Context) (c counters, err error) {
 	return c, err
 }
 
-// scrapeMetrics scrapes a broker: the sum over all label sets, by name.
+// scrapeMetrics returns a broker's metrics by name, summed over labels.
 func scrapeMetrics(ctx context.Context, ops string) (_ map[string]float64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
@@ -55,7 +55,7 @@ func scrapeMetrics(ctx context.Context, ops string) (_ map[string]float64, err e
 	if err != nil {
 		return nil, fmt.Errorf("scrape: %w", err)
 	}
-	defer func() { _ = resp.Body.Close() }() // read to its end, or not worth it
+	defer func() { _ = resp.Body.Close() }()
 	if resp.StatusCode != http.StatusOK {
 		return nil, fmt.Errorf("scrape %s: %s", ops, resp.Status)
 	}
@@ -96,5 +96,5 @@ func residentBytes(pid int) (int64, error) {
 			return kb << 10, nil
 		}
 	}
-	return 0, fmt.Errorf("process %d says no resident size", pid)
+	return 0, fmt.Errorf("process %d reports no resident size", pid)
 }

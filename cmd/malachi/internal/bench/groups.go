@@ -23,11 +23,11 @@ const (
 	tailEvery     = time.Millisecond
 	handovers     = 10
 	groupsAtATime = 8
-	// commitsAtATime is some 500 a second.
+	// commitsAtATime yields about 500 commits per second.
 	commitsAtATime = 2
 )
 
-// groupsTarget: how soon a reader at the tail has a record, how long a group's commit takes, and how soon others have the ranges of a member that ends.
+// groupsTarget measures tail latency, commit latency and rebalance time.
 func groupsTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	err = s.withBrokers(ctx, Three, func(n *Node) error {
 		c, err := client.New(client.Config{Servers: []string{n.API}})
@@ -50,7 +50,7 @@ func groupsTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	return rows, err
 }
 
-// tailRow is by how much a reader has a record later than its producer has the answer.
+// tailRow measures the delay from a record's acknowledgement to its delivery.
 func tailRow(ctx context.Context, c *client.Client) (Row, error) {
 	reader, err := c.Consume(groupsTopic, client.ConsumeConfig{From: client.Latest()})
 	if err != nil {
@@ -65,7 +65,7 @@ func tailRow(ctx context.Context, c *client.Client) (Row, error) {
 				return err
 			}
 			i, err := strconv.Atoi(string(r.Value))
-			if err != nil { // of the warm-up
+			if err != nil { // a warm-up record
 				continue
 			}
 			got[i] = time.Now()
@@ -100,12 +100,12 @@ func tailRow(ctx context.Context, c *client.Client) (Row, error) {
 		behind[i] = max(got[i].Sub(acked[i]), 0)
 	}
 	slices.Sort(behind)
-	r := newRow("a reader at the tail behind the acknowledgement, p99", quantile(behind, 99), "ms", 5, 1, true)
+	r := newRow("delivery delay after the acknowledgement, p99", quantile(behind, 99), "ms", 5, 1, true)
 	r.Note = fmt.Sprintf("1,000 records/s; p50 %.2f ms", quantile(behind, 50))
 	return r, nil
 }
 
-// member reads until it is told to end, and tells when it has got a record after quiet.
+// member is a group member that consumes in the background until stop is called.
 type member struct {
 	*client.Member
 	stop  func()
@@ -134,7 +134,7 @@ func startMember(ctx context.Context, c *client.Client, got chan<- time.Time) (*
 	return out, nil
 }
 
-// measureRebalances is how long after the end of a member others have had a record of its range.
+// measureRebalances returns the sorted times from the end of a member to its successor's first record.
 func measureRebalances(ctx context.Context, c *client.Client, times int, end func(*member) error) (took []time.Duration, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	var writing sync.WaitGroup
@@ -157,7 +157,7 @@ func measureRebalances(ctx context.Context, c *client.Client, times int, end fun
 		if err != nil {
 			return nil, err
 		}
-		if err := pause.For(ctx, groupSession/4); err != nil { // it has joined
+		if err := pause.For(ctx, groupSession/4); err != nil { // let it join
 			return nil, err
 		}
 		reads.stop()
@@ -180,7 +180,7 @@ func leaveRow(ctx context.Context, c *client.Client) (Row, error) {
 	if err != nil {
 		return Row{}, err
 	}
-	return newRow("the ranges of a member that leaves are read again, most", quantile(took, 99), "ms", 200, 1, true), nil
+	return newRow("rebalance after a member leaves, max", quantile(took, 99), "ms", 200, 1, true), nil
 }
 
 func deathRow(ctx context.Context, c *client.Client) (Row, error) {
@@ -188,12 +188,12 @@ func deathRow(ctx context.Context, c *client.Client) (Row, error) {
 	if err != nil {
 		return Row{}, err
 	}
-	r := newRow("the same of one that dies, most", quantile(took, 99), "ms", float64((groupSession + time.Second).Milliseconds()), 1, true)
-	r.Note = fmt.Sprintf("its session is %s", groupSession)
+	r := newRow("rebalance after a member dies, max", quantile(took, 99), "ms", float64((groupSession + time.Second).Milliseconds()), 1, true)
+	r.Note = fmt.Sprintf("session timeout %s", groupSession)
 	return r, nil
 }
 
-// commitRow is how long a commit takes where there are many groups.
+// commitRow measures commit latency with many groups.
 func commitRow(ctx context.Context, c *client.Client) (Row, error) {
 	each := func(atATime int, do func(ctx context.Context, i int) error) error {
 		all, ctx := errgroup.WithContext(ctx)

@@ -19,7 +19,7 @@ const (
 	stopWithin  = 30 * time.Second
 )
 
-// Node is a broker process of our own, or the first of several, on a folder of its own. It is stopped and its folder removed by Stop.
+// Node is a temporary broker process, or the first broker of a temporary cluster.
 type Node struct {
 	process.Node
 	dir    string
@@ -27,17 +27,17 @@ type Node struct {
 	stderr process.Log
 }
 
-// Kind says which brokers StartNode starts.
+// Kind selects the brokers that StartNode starts.
 type Kind int
 
-// One broker; one whose closed segments go to a bucket in its folder; three brokers.
+// Single is one broker, Tiered one broker with a directory bucket, and Three a cluster.
 const (
 	Single Kind = iota
 	Tiered
 	Three
 )
 
-// StartNode starts `exe dev` on a new folder in parent ("": the system's temporary folder) and waits until it is ready.
+// StartNode runs `exe dev` in a new directory under parent, or under the temporary directory if that is empty, and waits until it is ready.
 func StartNode(ctx context.Context, exe, parent string, kind Kind) (_ *Node, err error) {
 	n := &Node{}
 	if n.dir, err = os.MkdirTemp(parent, "malachi-bench-"); err != nil {
@@ -51,7 +51,7 @@ func StartNode(ctx context.Context, exe, parent string, kind Kind) (_ *Node, err
 		cmd.Args = append(cmd.Args, "--nodes", "3")
 	}
 	cmd.Stderr = &n.stderr
-	// Ctrl-C is for us: we stop it ourselves. If we are killed, it ends with us.
+	// Shield the broker from Ctrl-C, but kill it if this process dies.
 	cmd.SysProcAttr = process.Apart(syscall.SIGKILL)
 	if n.broker, err = process.Start(cmd, filepath.Join(n.dir, "ready.json")); err != nil {
 		return nil, errors.Join(err, os.RemoveAll(n.dir))
@@ -64,10 +64,10 @@ func StartNode(ctx context.Context, exe, parent string, kind Kind) (_ *Node, err
 	return n, nil
 }
 
-// Dir is the folder in which the broker's data folder lies: the file system to measure.
+// Dir returns the parent of the broker's data directory.
 func (n *Node) Dir() string { return n.dir }
 
-// Stop drains the broker, waits for its end and removes the folder. An error says that it did not end well.
+// Stop shuts the broker down and removes its directory. It returns an error after an unclean exit.
 func (n *Node) Stop() error {
 	err := n.broker.Cmd.Process.Signal(syscall.SIGTERM)
 	if errors.Is(err, os.ErrProcessDone) {
@@ -78,7 +78,7 @@ func (n *Node) Stop() error {
 	select {
 	case <-n.broker.Exited:
 		if end := n.broker.Cmd.ProcessState; !end.Success() {
-			err = errors.Join(err, fmt.Errorf("the broker ended badly: %s: %s", end, strings.TrimSpace(n.stderr.String())))
+			err = errors.Join(err, fmt.Errorf("the broker failed: %s: %s", end, strings.TrimSpace(n.stderr.String())))
 		}
 	case <-patience.C:
 		n.broker.Kill()

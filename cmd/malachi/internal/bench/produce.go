@@ -24,7 +24,7 @@ import (
 // requestTimeout bounds one explicit batch's call.
 const requestTimeout = 30 * time.Second
 
-// produce runs all producers until the run's end and until every record has its answer.
+// produce runs all producers and waits for the result of every record.
 func (b *Bench) produce(ctx context.Context) (*load.Latency, error) {
 	l := load.Load{Duration: b.cfg.Duration, Records: b.cfg.Records, Batch: b.cfg.Batch, InFlight: b.cfg.InFlight, Rate: b.cfg.Rate}
 	if l.Batch > 0 {
@@ -41,7 +41,7 @@ func (b *Bench) produce(ctx context.Context) (*load.Latency, error) {
 	return l.Run(ctx, producers...)
 }
 
-// recordSender gives the SDK one stream's records, one after the other.
+// recordSender produces one stream's records through the SDK.
 type recordSender struct {
 	bench  *Bench
 	stream *stream
@@ -93,14 +93,14 @@ func newBatchSender(b *Bench, s *stream) *batchSender {
 // Flush does nothing: nothing is held back.
 func (o *batchSender) Flush() {}
 
-// Send sends one batch and waits for its answer.
+// Send sends one batch and waits for the response.
 func (o *batchSender) Send(ctx context.Context, records int, due time.Time, done func(error)) {
 	topic := o.turn % len(o.bench.topics)
 	o.turn++
 	done(o.send(ctx, topic, records, due))
 }
 
-// send appends one batch and returns when it is acknowledged. The broker's refusal for back-pressure is obeyed and counted.
+// send produces one batch, and retries and counts OVERLOADED responses.
 func (o *batchSender) send(ctx context.Context, topic, records int, at time.Time) error {
 	o.builder.Reset()
 	for range records {
@@ -136,12 +136,12 @@ func (o *batchSender) attempt(ctx context.Context, records int) error {
 		return err
 	}
 	if r := resp.GetResults(); len(r) != 1 || r[0].GetError() != nil || int(r[0].GetRecordCount()) != records {
-		return fmt.Errorf("a batch of %d records was answered with %v", records, r)
+		return fmt.Errorf("unexpected response to a batch of %d records: %v", records, r)
 	}
 	return nil
 }
 
-// rawClient speaks to ProduceService without the SDK, over as many connections as there are producers.
+// rawClient returns a ProduceService client with one connection per producer, and a function that closes them.
 func rawClient(server string, producers int) (malachiv1connect.ProduceServiceClient, func()) {
 	t := http.DefaultTransport.(*http.Transport).Clone()
 	t.Protocols = new(http.Protocols)

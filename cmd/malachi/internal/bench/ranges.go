@@ -15,12 +15,12 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 )
 
-// span is a time in which something was under way.
+// span is a time interval.
 type span struct{ from, to time.Time }
 
 func (s span) overlaps(o span) bool { return s.from.Before(o.to) && o.from.Before(s.to) }
 
-// splitTarget: the longest write while a range is split, or its halves are merged, over many times. A write that is due meanwhile waits until the new ranges take it.
+// splitTarget measures the longest write during each of many splits and merges.
 func splitTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	const busy, perSecond = 40 * time.Second, 1000
 	err = s.withBrokers(ctx, Three, func(n *Node) error {
@@ -35,7 +35,7 @@ func splitTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 			defer mu.Unlock()
 			writes = append(writes, span{due, at})
 		}
-		if err := b.makeTopics(ctx); err != nil { // Run finds it there
+		if err := b.makeTopics(ctx); err != nil { // Run reuses the topic
 			return err
 		}
 		var r *Report
@@ -58,7 +58,7 @@ func splitTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	return rows, err
 }
 
-// longestWrites gives, in ascending order, the longest write that was under way during each change, and that of each time between two, without those that a change has met.
+// longestWrites returns, sorted, the longest write that overlaps each change, and the longest unaffected write between each pair of changes.
 func longestWrites(changes, writes []span) (during, between []time.Duration) {
 	during, between = make([]time.Duration, len(changes)), make([]time.Duration, max(len(changes)-1, 0))
 	for _, w := range writes {
@@ -79,7 +79,7 @@ func longestWrites(changes, writes []span) (during, between []time.Duration) {
 	return during, between
 }
 
-// quantile is the value in milliseconds that so many percent do not exceed; of nothing, 0.
+// quantile returns a percentile in milliseconds, or 0 for no samples.
 func quantile(sorted []time.Duration, percent int) float64 {
 	if len(sorted) == 0 {
 		return 0
@@ -87,14 +87,14 @@ func quantile(sorted []time.Duration, percent int) float64 {
 	return sorted[(len(sorted)*percent+99)/100-1].Seconds() * 1000
 }
 
-// splitAndMerge splits the only range of a topic and merges it again, over and over for a time.
+// splitAndMerge repeatedly splits and merges the only range of a topic.
 func splitAndMerge(ctx context.Context, server, topic string, during time.Duration) (changes []span, err error) {
 	c, err := client.New(client.Config{Servers: []string{server}})
 	if err != nil {
 		return nil, err
 	}
-	defer func() { _ = c.Close(context.WithoutCancel(ctx)) }() // it has nothing under way
-	const rest = 100 * time.Millisecond                        // a change tells nothing of writes that wait for the one before
+	defer func() { _ = c.Close(context.WithoutCancel(ctx)) }() // nothing is in flight
+	const rest = 100 * time.Millisecond                        // let the writes delayed by the previous change finish
 	ends, one := time.Now().Add(during), uint32(0)
 	change := func(f func() error) error {
 		if err := pause.For(ctx, rest); err != nil {
@@ -129,9 +129,9 @@ func splitAndMerge(ctx context.Context, server, topic string, during time.Durati
 	return changes, nil
 }
 
-// rangesTarget: a topic of many ranges takes records as fast as one of few. The two take turns, so that both meet the same neighbours.
+// rangesTarget compares the throughput of many and few ranges. The runs alternate, so that background noise affects both.
 func rangesTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
-	const few, many, settle = 8, 64, 3 * time.Second // the topic before is removed meanwhile
+	const few, many, settle = 8, 64, 3 * time.Second // settle lets the previous topic's deletion finish
 	rates := map[int][]float64{}
 	err = s.withBrokers(ctx, Three, func(n *Node) error {
 		for i := range repeats + 1 {
@@ -143,7 +143,7 @@ func rangesTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 				if err != nil {
 					return err
 				}
-				if i > 0 { // the first writes the journal's files
+				if i > 0 { // the first run preallocates the journal
 					rates[ranges] = append(rates[ranges], r.Written.MBps)
 				}
 			}

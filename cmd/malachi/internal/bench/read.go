@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	readers          = 4                // topics that are read back at once
-	readStallTimeout = 30 * time.Second // without a record a read-back has failed
+	readers          = 4 // topics verified concurrently
+	readStallTimeout = 30 * time.Second
 )
 
 // reader is a *client.Consumer.
@@ -28,11 +28,11 @@ type reader interface {
 type consumer struct {
 	topic    string
 	verifier *verifier
-	took     *load.Recorder // from the record's producer time to the hand of the reader
+	took     *load.Recorder // end-to-end latency
 	cursor   string
 }
 
-// startConsumers starts the readers that read along. stop ends them and returns their faults.
+// startConsumers starts the concurrent consumers. stop ends them and returns their errors.
 func (b *Bench) startConsumers(ctx context.Context) (all []*consumer, stop func() error) {
 	ctx, cancel := context.WithCancel(ctx)
 	var g errgroup.Group
@@ -61,7 +61,7 @@ func (b *Bench) consumeLive(ctx context.Context, c *consumer) error {
 			c.took.Record(time.Since(rec.Time))
 		}
 		if ctx.Err() != nil && (err == nil || errors.Is(err, ctx.Err())) {
-			break // what was yielded was counted, and the cursor is behind it
+			break // the cursor is after the last verified record
 		}
 		if err != nil {
 			return fmt.Errorf("consume %s: %w", c.topic, err)
@@ -71,7 +71,7 @@ func (b *Bench) consumeLive(ctx context.Context, c *consumer) error {
 	return nil
 }
 
-// verify reads every topic to its end: along which consumers have come, else once from the front.
+// verify reads every topic to its end, continuing from the concurrent consumers if there were any.
 func (b *Bench) verify(ctx context.Context, r *Report, along []*consumer) error {
 	if len(along) == 0 {
 		for i, name := range b.topics {
@@ -120,10 +120,10 @@ func (b *Bench) readBack(ctx context.Context, c *consumer) error {
 	return nil
 }
 
-// watchdog ends a context after a while without a call of alive.
+// watchdog returns a context that is cancelled unless alive is called within readStallTimeout.
 func watchdog(ctx context.Context) (_ context.Context, alive, cancel func()) {
 	ctx, fail := context.WithCancelCause(ctx)
-	t := time.AfterFunc(readStallTimeout, func() { fail(fmt.Errorf("nothing came for %s", readStallTimeout)) })
+	t := time.AfterFunc(readStallTimeout, func() { fail(fmt.Errorf("no records for %s", readStallTimeout)) })
 	return ctx, func() { t.Reset(readStallTimeout) }, func() { t.Stop(); fail(nil) }
 }
 

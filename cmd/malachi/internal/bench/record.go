@@ -11,14 +11,14 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// A value says what record it belongs to: checksum, producer, key, sequence within the key, producer's time; then filling.
+// A value starts with a stamp (checksum, producer, key, per-key sequence and time), followed by filler.
 const (
 	keyBytes    = 12
 	stampBytes  = 8 + 4 + 4 + 8 + 8
 	fillerBytes = 1 << 20
 )
 
-// checksum covers the key and all of the value behind the checksum itself.
+// checksum covers the key and the value after the checksum field.
 func checksum(key, value []byte) uint64 {
 	return xxhash.Sum64(value[8:]) ^ bits.RotateLeft64(xxhash.Sum64(key), 31)
 }
@@ -62,9 +62,9 @@ type stream struct {
 	id     int
 	keys   [][]byte
 	filler []byte
-	value  []byte // of the record in hand
+	value  []byte // reused for each record
 	turn   int
-	// sequences is, per topic and key, the next one.
+	// sequences holds the next sequence number per topic and key.
 	sequences [][]uint64
 	sent      []tally // per topic
 }
@@ -105,7 +105,7 @@ func (s *stream) nextRecord(topic int, at time.Time) (key, value []byte) {
 // verifier checks what one reader gets of one topic. One goroutine at a time.
 type verifier struct {
 	topic   int
-	streams []*stream // only their keys are looked at before finish
+	streams []*stream // only their keys are read before checkComplete
 	next    [][]uint64
 	got     tally
 }
@@ -121,7 +121,7 @@ func newVerifier(topic int, streams []*stream) *verifier {
 // checkRecord checks one record against its own stamp and its key's order.
 func (v *verifier) checkRecord(key, value []byte, at time.Time) error {
 	if len(value) < stampBytes {
-		return fmt.Errorf("record %d of the reader: value of %d bytes is none of ours", v.got.records, len(value))
+		return fmt.Errorf("record %d: a value of %d bytes was not written by this run", v.got.records, len(value))
 	}
 	le := binary.LittleEndian
 	sum := checksum(key, value)
@@ -139,7 +139,7 @@ func (v *verifier) checkRecord(key, value []byte, at time.Time) error {
 	case seq > want:
 		return fmt.Errorf("key %s: sequence %d where %d was due: records are missing or out of order", key, seq, want)
 	case seq < want:
-		return fmt.Errorf("key %s: sequence %d comes again or out of order, %d was due", key, seq, want)
+		return fmt.Errorf("key %s: sequence %d is duplicated or out of order, %d was due", key, seq, want)
 	}
 	v.next[p][k]++
 	v.got.add(len(key)+len(value), sum)

@@ -11,7 +11,7 @@ import (
 	"github.com/malachilog/malachi/internal/load"
 )
 
-// Report is what a run gave. If Failures is not empty, it holds no rate and no latency.
+// Report is the result of a run. If Failures is not empty, it has no throughput or latency.
 type Report struct {
 	Config   Config    `json:"config"`
 	Began    time.Time `json:"began"`
@@ -22,10 +22,10 @@ type Report struct {
 	// Written is what the producers wrote, from the first record's start to the last acknowledgement.
 	Written *Rate         `json:"written,omitempty"`
 	Latency *load.Latency `json:"latency,omitempty"`
-	// EndToEnd is from a record's intended start to a consumer's hand, for consumers that read along.
+	// EndToEnd is the latency from a record's scheduled time to its delivery to a concurrent consumer.
 	EndToEnd *load.Latency `json:"endToEnd,omitempty"`
 	Read     *Rate         `json:"read,omitempty"`
-	// Refused is how often explicit batches were refused for back-pressure and sent again.
+	// Refused counts explicit batches that were retried because of backpressure.
 	Refused int64        `json:"refused,omitempty"`
 	Usage   *Usage       `json:"usage,omitempty"`
 	Floor   *floor.Floor `json:"floor,omitempty"`
@@ -49,7 +49,7 @@ func newRate(t tally, took time.Duration) *Rate {
 type Usage struct {
 	ClientCPUSeconds float64 `json:"clientCPUSeconds"`
 	ServerCPUSeconds float64 `json:"serverCPUSeconds,omitempty"`
-	// GroupsPerSecond are barriers for records: those that prepare journal files are not in it.
+	// GroupsPerSecond counts the journal's group commits, excluding fsyncs for preallocation.
 	GroupsPerSecond float64 `json:"groupsPerSecond,omitempty"`
 	Batches         int64   `json:"batches,omitempty"`
 	// AllocationsPerBatch and AllocatedPerBatch (bytes) are the broker's, for everything it does.
@@ -85,12 +85,12 @@ func (r *Report) setUsage(before, after counters, took time.Duration) {
 	r.Usage = u
 }
 
-// Table writes the report for people.
+// Table prints the report as text.
 func (r *Report) Table(to io.Writer) error {
 	w := tabwriter.NewWriter(to, 0, 0, 2, ' ', 0)
 	line := func(name, format string, args ...any) { fmt.Fprintf(w, "%s\t%s\n", name, fmt.Sprintf(format, args...)) }
 	if !r.OK() {
-		line("outcome", "FAILED: this run is no measurement")
+		line("outcome", "FAILED: this run has no valid figures")
 		for _, f := range r.Failures {
 			line("", "%s", f)
 		}
@@ -136,7 +136,7 @@ func (r *Report) printFigures(line func(name, format string, args ...any)) {
 		line("read", "%d records: %.0f records/s, %.1f MB/s", r.Read.Records, r.Read.RecordsPerSecond, r.Read.MBps)
 	}
 	if r.Refused > 0 {
-		line("back-pressure", "%d batches were refused once and sent again", r.Refused)
+		line("back-pressure", "%d batches were refused and retried", r.Refused)
 	}
 	if u := r.Usage; u != nil {
 		line("client", "%.2f s of CPU", u.ClientCPUSeconds)

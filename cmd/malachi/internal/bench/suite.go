@@ -12,13 +12,13 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/floor"
 )
 
-// Suite measures the project's speed targets for one broker, and those for ranges on three, each against processes of its own, in one go.
+// Suite measures the project's performance targets, each against fresh broker processes.
 type Suite struct {
-	// Exe is the malachi program; Dir is where brokers get their folders ("": the system's temporary folder).
+	// Exe is the malachi binary. Dir is the parent of the data directories; empty means the temporary directory.
 	Exe, Dir string
 	// Only names the targets to run; empty: all.
 	Only []string
-	// Progress is told what is being measured.
+	// Progress receives the name of each target as it starts.
 	Progress io.Writer
 }
 
@@ -27,7 +27,7 @@ type Row struct {
 	Name     string  `json:"name"`
 	Measured float64 `json:"measured"`
 	Unit     string  `json:"unit"`
-	// Reference is what Measured is held against, for ratios; 0 if the target is absolute.
+	// Reference is the denominator of Ratio; 0 if the target is absolute.
 	Reference float64 `json:"reference,omitempty"`
 	Ratio     float64 `json:"ratio"`
 	Target    float64 `json:"target"` // of Ratio
@@ -38,10 +38,10 @@ type Row struct {
 	Failure   string  `json:"failure,omitempty"` // the run failed: there is no figure
 }
 
-// SuiteReport is what a suite gave.
+// SuiteReport is the result of a suite.
 type SuiteReport struct {
 	Began time.Time   `json:"began"`
-	Floor floor.Floor `json:"floor"` // of the beginning
+	Floor floor.Floor `json:"floor"` // measured at the start
 	Rows  []Row       `json:"rows"`
 }
 
@@ -72,7 +72,7 @@ func targets() []target {
 	}
 }
 
-// Targets are the names for Suite.Only.
+// Targets returns the valid names for Suite.Only.
 func Targets() (names []string) {
 	for _, t := range targets() {
 		names = append(names, t.name)
@@ -80,8 +80,7 @@ func Targets() (names []string) {
 	return names
 }
 
-// Run measures target after target. A run that fails becomes a row with its failure. The error is nil unless nothing could be measured, or
-// ctx has ended.
+// Run measures the targets in turn, and reports a failed run in its row. It returns an error if the baseline cannot be measured or ctx is cancelled.
 func (s *Suite) Run(ctx context.Context) (*SuiteReport, error) {
 	out := &SuiteReport{Began: time.Now().UTC().Truncate(time.Second)}
 	err := s.withNode(ctx, func(n *Node) (err error) {
@@ -108,12 +107,12 @@ func (s *Suite) Run(ctx context.Context) (*SuiteReport, error) {
 	return out, nil
 }
 
-// OK reports whether every run was a measurement; a missed target is one too.
+// OK reports whether all runs were valid, even if they missed their targets.
 func (r *SuiteReport) OK() bool {
 	return !slices.ContainsFunc(r.Rows, func(w Row) bool { return w.Failure != "" })
 }
 
-// Table writes the rows for people.
+// Table prints the report as text.
 func (r *SuiteReport) Table(to io.Writer) error {
 	w := tabwriter.NewWriter(to, 0, 0, 2, ' ', 0)
 	f := r.Floor
@@ -145,7 +144,7 @@ func formatFigure(v float64) string {
 	return fmt.Sprintf("%.4g", v)
 }
 
-// newRow holds a figure against a reference.
+// newRow compares a measurement with its reference and target.
 func newRow(name string, measured float64, unit string, reference, target float64, atMost bool) Row {
 	r := Row{Name: name, Measured: measured, Unit: unit, Reference: reference, Ratio: measured / reference, Target: target, AtMost: atMost, Runs: 1}
 	r.Met = r.Ratio >= target
@@ -168,7 +167,7 @@ func (s *Suite) withBrokers(ctx context.Context, kind Kind, f func(*Node) error)
 	return errors.Join(f(n), n.Stop())
 }
 
-// runBench makes one run; a failed one is an error.
+// runBench performs one run, and returns an error if it fails.
 func (s *Suite) runBench(ctx context.Context, n *Node, c Config) (*Report, error) {
 	c.Server, c.Ops = n.API, n.Ops
 	b, err := New(c)

@@ -11,10 +11,10 @@ import (
 
 const (
 	repeats         = 3
-	batchesInFlight = 32 // explicit batches under way
+	batchesInFlight = 32
 )
 
-// latencyTarget: one producer, one record at a time. Floor and run take turns, so that both meet the same neighbours.
+// latencyTarget measures one record at a time. Baseline and run alternate, so that background noise affects both.
 func latencyTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	var p50, floors, ratios []float64
 	err = s.withNode(ctx, func(n *Node) error {
@@ -42,7 +42,7 @@ func latencyTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	return []Row{r}, nil
 }
 
-// runAfterWarmUp makes a run that is thrown away, so that the journal's files have been written once, and then the runs that count.
+// runAfterWarmUp discards one run, which preallocates the journal, and returns the reports of the following ones.
 func (s *Suite) runAfterWarmUp(ctx context.Context, n *Node, first, c Config) (out []*Report, err error) {
 	for i := range repeats + 1 {
 		use := c
@@ -68,7 +68,7 @@ func medianOf(reports []*Report, f func(*Report) float64) float64 {
 	return median(v)
 }
 
-// pipelinedTarget: 1 KiB records, batched by the SDK; and how fast the same is read back.
+// pipelinedTarget measures write and read throughput with 1 KiB records and SDK batching.
 func pipelinedTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	err = s.withNode(ctx, func(n *Node) error {
 		f, err := floor.Measure(ctx, n.Dir(), 2*time.Second)
@@ -91,7 +91,7 @@ func pipelinedTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	return rows, err
 }
 
-// batchTarget: explicit batches of so many records of 256 B, as many requests under way as keeps the broker busy.
+// batchTarget measures throughput with explicit batches of 256 B records.
 func batchTarget(records int, wanted float64) func(context.Context, *Suite) ([]Row, error) {
 	return func(ctx context.Context, s *Suite) (rows []Row, err error) {
 		err = s.withNode(ctx, func(n *Node) error {
@@ -103,7 +103,7 @@ func batchTarget(records int, wanted float64) func(context.Context, *Suite) ([]R
 			r := newRow(fmt.Sprintf("256 B in batches of %d", records), medianOf(runs, func(r *Report) float64 { return r.Written.RecordsPerSecond }),
 				"records/s", wanted, 1, false)
 			r.Runs = repeats
-			r.Note = fmt.Sprintf("%d requests of one batch under way", batchesInFlight)
+			r.Note = fmt.Sprintf("%d requests of one batch in flight", batchesInFlight)
 			rows = []Row{r}
 			return nil
 		})
@@ -111,7 +111,7 @@ func batchTarget(records int, wanted float64) func(context.Context, *Suite) ([]R
 	}
 }
 
-// quietTarget: a thousand topics at 10 records/s each need no more barriers than one topic at 10,000/s.
+// quietTarget compares the fsync rate of 1,000 topics at 10 records/s with one topic at 10,000 records/s.
 func quietTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	const wanted = 10_000
 	measure := func(topics int) (r *Report, err error) {
@@ -138,7 +138,7 @@ func quietTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	return []Row{r}, nil
 }
 
-// idleTarget: the broker's resident memory with a thousand topics, each of which has an open segment.
+// idleTarget measures resident memory with 1,000 idle topics, each with an open segment.
 func idleTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	const topics, settle = 1000, 20 * time.Second
 	err = s.withNode(ctx, func(n *Node) error {
@@ -160,7 +160,7 @@ func idleTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	return rows, err
 }
 
-// allocationTarget: what the broker allocates per batch does not depend on the number of records.
+// allocationTarget checks that allocations per batch do not depend on the number of records.
 func allocationTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	err = s.withNode(ctx, func(n *Node) error {
 		run := func(records int) (*Report, error) {

@@ -21,7 +21,7 @@ const (
 	settleWithin = time.Minute
 )
 
-// enableEviction changes the policy "default" so that segments of so many bytes go to the bucket and leave the broker.
+// enableEviction sets the default policy's segment size, and a local retention of 0.
 func enableEviction(ctx context.Context, c *client.Client, segmentBytes uint64) error {
 	_, err := c.Admin().UpdatePolicy(ctx, &v1.UpdatePolicyRequest{Name: "default", Settings: &v1.PolicySettings{
 		SegmentMaxBytes: &segmentBytes, LocalRetentionMaxAge: &v1.MaxAge{Bound: &v1.MaxAge_Max{Max: durationpb.New(0)}},
@@ -29,7 +29,7 @@ func enableEviction(ctx context.Context, c *client.Client, segmentBytes uint64) 
 	return err
 }
 
-// fillTopic writes so many bytes in records of 1 KiB to a topic that stays, and returns its name.
+// fillTopic writes 1 KiB records to a new topic up to the given size, and returns its name.
 func fillTopic(ctx context.Context, n *Node, bytes int64) (string, error) {
 	b, err := New(Config{Server: n.API, Keys: 64, Records: bytes >> 10, Duration: 5 * time.Minute, Keep: true})
 	if err != nil {
@@ -42,7 +42,7 @@ func fillTopic(ctx context.Context, n *Node, bytes int64) (string, error) {
 	return b.topics[0], err
 }
 
-// awaitEviction waits until all closed segments of a topic but the newest have left the broker, and returns their objects.
+// awaitEviction waits until all but the newest sealed segment are evicted, and returns the topic's objects.
 func awaitEviction(ctx context.Context, c *client.Client, topic string) (out []*v1.StoredObject, err error) {
 	ctx, cancel := context.WithTimeout(ctx, settleWithin)
 	defer cancel()
@@ -72,12 +72,12 @@ func awaitEviction(ctx context.Context, c *client.Client, topic string) (out []*
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			return nil, fmt.Errorf("%d closed segments are still on the broker: %w", local, ctx.Err())
+			return nil, fmt.Errorf("%d sealed segments are still on the broker: %w", local, ctx.Err())
 		}
 	}
 }
 
-// measureBucketRead reads objects whole, one after the other, as fast as the bucket gives them.
+// measureBucketRead returns the throughput of reading the objects directly and sequentially.
 func measureBucketRead(ctx context.Context, all []*v1.StoredObject) (mbps float64, err error) {
 	b, err := bucketurl.Open(ctx, all[0].GetBucket())
 	if err != nil {
@@ -100,7 +100,7 @@ func measureBucketRead(ctx context.Context, all []*v1.StoredObject) (mbps float6
 	return float64(bytes) / 1e6 / time.Since(began).Seconds(), nil
 }
 
-// coldTarget: a consumer that reads a topic whose segments are only in the bucket. It should not notice that, as long as the bucket is fast enough.
+// coldTarget compares consuming evicted segments with local reads and raw bucket reads.
 func coldTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	err = s.withBrokers(ctx, Tiered, func(n *Node) error {
 		c, err := client.New(client.Config{Servers: []string{n.API}})
@@ -163,7 +163,7 @@ func readAll(ctx context.Context, c *client.Client, topic string) (mbps float64,
 	return float64(bytes) / 1e6 / time.Since(began).Seconds(), nil
 }
 
-// uploadTarget: how long a record takes at 1,000 a second while a backlog goes to the bucket, against the same without one.
+// uploadTarget compares write latency at 1,000 records/s with and without concurrent uploads.
 func uploadTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	err = s.withBrokers(ctx, Tiered, func(n *Node) error {
 		c, err := client.New(client.Config{Servers: []string{n.API}})
@@ -212,7 +212,7 @@ func uploadTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	return rows, err
 }
 
-// awaitUploadsIdle waits until the uploads that still ran when tiering was paused have ended.
+// awaitUploadsIdle waits for the uploads that were in flight when tiering was paused.
 func awaitUploadsIdle(ctx context.Context, c *client.Client) error {
 	tick := time.NewTicker(2 * time.Second)
 	defer tick.Stop()

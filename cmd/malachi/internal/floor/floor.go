@@ -1,7 +1,4 @@
-// Package floor measures what a machine can do at all, raw: one device barrier, large direct writes, one loopback round trip, loopback
-// streaming. It is the yardstick of `malachi bench` and so imports nothing of Malachi's: only the standard library and x/sys.
-//
-// Measure runs alone on the machine for a second or two, on files that it makes in a folder of its own and removes again.
+// Package floor measures a machine's raw fsync latency, disk throughput, and loopback latency and throughput. It is the baseline of `malachi bench`, so it imports no Malachi code.
 package floor
 
 import (
@@ -16,17 +13,17 @@ import (
 	"unsafe"
 )
 
-// Floor is what was measured. Rates are in megabytes (10^6 bytes) a second.
+// Floor holds the measurements. Rates are in 10^6 bytes per second.
 type Floor struct {
-	// Barrier is the median time in which 4 KiB into a recycled, pre-written file become durable.
+	// Barrier is the median latency of a durable 4 KiB write to a preallocated file.
 	Barrier time.Duration `json:"barrierNs"`
-	// RoundTrip is the median time of 1 KiB over loopback TCP there and 16 bytes back.
+	// RoundTrip is the median latency of a 1 KiB request and a 16-byte response over loopback TCP.
 	RoundTrip time.Duration `json:"roundTripNs"`
 	// DirectMBps is the rate of durable 1 MiB writes, one at a time, into recycled files.
 	DirectMBps float64 `json:"directMBps"`
 	// LoopbackMBps is the rate of one loopback TCP stream, 256 KiB at a time.
 	LoopbackMBps float64 `json:"loopbackMBps"`
-	// Direct: the file system takes O_DIRECT. Else the files were opened with O_DSYNC alone.
+	// Direct reports whether the file system supports O_DIRECT. Otherwise only O_DSYNC was used.
 	Direct bool `json:"direct"`
 }
 
@@ -37,8 +34,7 @@ const (
 	files     = 3
 )
 
-// Measure measures in the file system of dir, which must exist, each of the four for a part of budget (at least 200 ms in all).
-// Nothing else should run meanwhile.
+// Measure takes all four measurements within about budget, at least 200 ms, using temporary files in the existing directory dir. The machine should be idle.
 func Measure(ctx context.Context, dir string, budget time.Duration) (_ Floor, err error) {
 	part := max(budget, 200*time.Millisecond) / 4
 	temp, err := os.MkdirTemp(dir, "floor-")
@@ -104,7 +100,7 @@ func prewrite(name string, buf []byte) error {
 	return errors.Join(x.Sync(), x.Close())
 }
 
-// measureSyncLatency writes block after block and gives the median.
+// measureSyncLatency returns the median latency of sequential durable writes.
 func measureSyncLatency(ctx context.Context, x *os.File, b []byte, part time.Duration) (time.Duration, error) {
 	var took []time.Duration
 	began := time.Now()
@@ -121,7 +117,7 @@ func measureSyncLatency(ctx context.Context, x *os.File, b []byte, part time.Dur
 	return median(took), nil
 }
 
-// measureWriteThroughput writes large blocks over all files, round and round.
+// measureWriteThroughput returns the MB/s of large writes that cycle through the files.
 func measureWriteThroughput(ctx context.Context, set []*os.File, b []byte, part time.Duration) (float64, error) {
 	began := time.Now()
 	n := 0
@@ -142,7 +138,7 @@ func median(d []time.Duration) time.Duration {
 	return d[len(d)/2]
 }
 
-// alignedBuffer is memory that starts at a block's boundary, which direct writes demand.
+// alignedBuffer returns a block-aligned buffer, as O_DIRECT requires.
 func alignedBuffer(n int) []byte {
 	b := make([]byte, n+block)
 	skip := block - int(uintptr(unsafe.Pointer(unsafe.SliceData(b)))%block)

@@ -40,7 +40,7 @@ func withLoopbackPair(ctx context.Context, server, client func(net.Conn) error) 
 	if err != nil {
 		return errors.Join(err, l.Close(), <-served)
 	}
-	stop := context.AfterFunc(ctx, func() { _ = c.SetDeadline(time.Unix(1, 0)) }) // the error that follows says it
+	stop := context.AfterFunc(ctx, func() { _ = c.SetDeadline(time.Unix(1, 0)) }) // fails the blocked I/O
 	defer stop()
 	err = client(c)
 	return errors.Join(err, c.Close(), <-served, l.Close())
@@ -107,7 +107,7 @@ func measureLoopbackThroughput(ctx context.Context, part time.Duration) (float64
 	return float64(sent) / spent.Seconds() / 1e6, nil
 }
 
-// ignoreEOF: the other end has closed, as it should.
+// ignoreEOF treats a closed connection as success.
 func ignoreEOF(err error) error {
 	if errors.Is(err, io.EOF) {
 		return nil

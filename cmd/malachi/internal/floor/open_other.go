@@ -7,7 +7,7 @@ import (
 	"syscall"
 )
 
-// open opens a file whose every write is durable when it returns; there is no direct way here.
+// open opens a file for synchronous writes. Direct I/O is not supported on this platform.
 func open(name string, direct bool) (*os.File, error) {
 	if direct {
 		return nil, syscall.EINVAL
