@@ -72,7 +72,7 @@ the scheduled time.`,
 }
 
 func addCommonBenchFlags(cmd *cobra.Command, f *benchFlags) {
-	cmd.Flags().StringVar(&f.dir, "dir", "", "parent of the temporary data directory (default $TMPDIR)")
+	cmd.Flags().StringVar(&f.dir, "dir", "", "parent of the temporary data directory (default: $TMPDIR)")
 	f.output = flags.Output(cmd, "output format", "table", "json")
 }
 

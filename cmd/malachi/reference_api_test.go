@@ -33,11 +33,14 @@ func apiPage(t *testing.T) string {
 	var services, messages, enums strings.Builder
 	for _, f := range files {
 		for s := range all(f.Services()) {
-			fmt.Fprintf(&services, "\n## %s\n\n%s\n\n| call | answers | what it does |\n| --- | --- | --- |\n", s.Name(), leadingComment(f, s))
+			fmt.Fprintf(&services, "\n## %s\n\n%s\n\n| call | response | description |\n| --- | --- | --- |\n", s.Name(), leadingComment(f, s))
 			for m := range all(s.Methods()) {
 				answer := typeLink(m.Output())
 				if m.IsStreamingServer() {
-					answer += ", one after the other"
+					answer = "stream of " + answer
+				}
+				if leadingComment(f, m) == "" {
+					t.Errorf("%s has no comment", m.FullName())
 				}
 				fmt.Fprintf(&services, "| `%s`(%s) | %s | %s |\n", m.Name(), typeLink(m.Input()), answer, leadingComment(f, m))
 			}
@@ -55,9 +58,12 @@ func apiPage(t *testing.T) string {
 			}
 		}
 	}
-	return "# API\n\nEvery call is `POST /malachi.v1.SERVICE/CALL` on the API port, with JSON or Protobuf, through Connect, gRPC or gRPC-Web. [Clients](../clients.md) has examples, and\n" +
-		"[errors](errors.md) what can go wrong. In JSON a field may be written as here or as `camelCase`; one that is left out is 0, false or empty.\n" +
-		collapseBlankLines(services.String()+"\n## Messages\n"+messages.String()+"\n## Values\n"+enums.String())
+	return "# API\n\n" +
+		"Every call is `POST /malachi.v1.SERVICE/CALL` on the API port, with JSON or Protobuf, over Connect,\n" +
+		"gRPC or gRPC-Web. JSON requests accept field names as shown here or in `camelCase`, and responses\n" +
+		"use `camelCase`. An omitted field is 0, false or empty. See [clients](../clients.md) for examples,\n" +
+		"and [errors](errors.md).\n" +
+		collapseBlankLines(services.String()+"\n## Messages\n"+messages.String()+"\n## Enums\n"+enums.String())
 }
 
 func writeMessage(out *strings.Builder, f protoreflect.FileDescriptor, m protoreflect.MessageDescriptor) {
@@ -84,7 +90,7 @@ func writeMessage(out *strings.Builder, f protoreflect.FileDescriptor, m protore
 		}
 		text := leadingComment(f, field)
 		if o := field.ContainingOneof(); o != nil && !o.IsSynthetic() {
-			text = strings.TrimSpace("one of `" + string(o.Name()) + "`. " + text)
+			text = strings.TrimSpace("One of `" + string(o.Name()) + "`. " + text)
 		}
 		fmt.Fprintf(out, "| `%s` | %s | %s |\n", field.Name(), typ, text)
 	}
@@ -99,9 +105,12 @@ func writeMessage(out *strings.Builder, f protoreflect.FileDescriptor, m protore
 	}
 }
 
-// typeLink names a type, with a link if it stands on this page.
+// typeLink names a type, with a link if it is on this page.
 func typeLink(d protoreflect.Descriptor) string {
 	name, own := strings.CutPrefix(string(d.FullName()), "malachi.v1.")
+	if name == "Reason" {
+		return "[Reason](errors.md)"
+	}
 	if !own {
 		return name
 	}

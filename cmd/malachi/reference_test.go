@@ -16,7 +16,6 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
@@ -31,12 +30,13 @@ import (
 	"github.com/malachilog/malachi/storage/journal"
 )
 
-var rewrite = flag.Bool("rewrite", false, "write docs/reference anew")
+var rewrite = flag.Bool("rewrite", false, "regenerate docs/reference")
 
-// TestReference: the pages of docs/reference say what the program does.
+// TestReference checks that the generated pages in docs/reference are up to date.
 func TestReference(t *testing.T) {
 	for name, page := range map[string]func(*testing.T) string{
 		"commands.md": commandsPage, "errors.md": errorsPage, "metrics.md": metricsPage, "limits.md": limitsPage, "api.md": apiPage,
+		"configuration.md": configurationPage,
 	} {
 		path, want := filepath.Join("../../docs/reference", name), page(t)
 		if *rewrite {
@@ -46,7 +46,7 @@ func TestReference(t *testing.T) {
 			continue
 		}
 		if got, err := os.ReadFile(path); err != nil || string(got) != want {
-			t.Errorf("%s is not of this program (%v): go test ./cmd/malachi -run TestReference -rewrite", path, err)
+			t.Errorf("%s is out of date (%v): go test ./cmd/malachi -run TestReference -rewrite", path, err)
 		}
 	}
 }
@@ -54,7 +54,7 @@ func TestReference(t *testing.T) {
 func commandsPage(*testing.T) string {
 	var out strings.Builder
 	root := newRoot(terminal.Streams{In: strings.NewReader(""), Out: io.Discard, Err: io.Discard})
-	out.WriteString("# Commands\n\nWhat `malachi COMMAND --help` says. Every command takes these flags:\n\n```text\n" + flagTable(root.PersistentFlags()) + "```\n")
+	out.WriteString("# Commands\n\nThis is the output of `malachi COMMAND --help`. Every command takes these flags:\n\n```text\n" + formatFlags(root.PersistentFlags()) + "```\n")
 	var each func(*cobra.Command)
 	each = func(c *cobra.Command) {
 		if c != root && (!c.IsAvailableCommand() || c.Name() == "completion") {
@@ -69,7 +69,7 @@ func commandsPage(*testing.T) string {
 			if c.Example != "" {
 				fmt.Fprintf(&out, "\nExamples:\n%s\n", c.Example)
 			}
-			if own := flagTable(c.LocalNonPersistentFlags()); own != "" {
+			if own := formatFlags(c.LocalNonPersistentFlags()); own != "" {
 				fmt.Fprintf(&out, "\nFlags:\n%s", own)
 			}
 			out.WriteString("```\n")
@@ -82,10 +82,6 @@ func commandsPage(*testing.T) string {
 	return out.String()
 }
 
-func flagTable(set *pflag.FlagSet) string {
-	return regexp.MustCompile(`(?m)[ \t]+$`).ReplaceAllString(set.FlagUsages(), "")
-}
-
 // errorsPage takes the meaning of each reason from the API's definition.
 func errorsPage(t *testing.T) string {
 	proto, err := os.ReadFile("../../proto/malachi/v1/common.proto")
@@ -93,39 +89,36 @@ func errorsPage(t *testing.T) string {
 		t.Fatal(err)
 	}
 	var out strings.Builder
-	out.WriteString(`# Errors
-
-Each error has a Connect code. That of a call that exists has, in its details, a ` + "`malachi.v1.ErrorDetail`" + ` with a reason. Where "again" is yes, the same call may succeed later, after
-` + "`retry_delay`" + ` if that is given; the Go client does so by itself. Where ` + "`outcome_unknown`" + ` is set, a write may be in the log.
-
-In JSON the reason stands in ` + "`details[0].debug`" + `, which brokers always write:
-
-` + "```json" + `
-{"code": "not_found", "message": "topic \"orders\": topic not found",
- "details": [{"type": "malachi.v1.ErrorDetail", "value": "…", "debug": {"reason": "TOPIC_NOT_FOUND", "metadata": {"request_id": "…"}}}]}
-` + "```" + `
-
-A produce call of several records can succeed in part: then ` + "`results[].error`" + ` has the code, message and detail of those that are not written.
-
-| reason | Connect code | again | what it means, and what to do |
-| --- | --- | --- | --- |
-`)
-	for _, m := range regexp.MustCompile(`(?m)^  // (.*)\n  ([A-Z_]+) = (\d+);`).FindAllStringSubmatch(string(proto), -1) {
+	out.WriteString("# Errors\n\n" +
+		"An API error has a Connect code and a `malachi.v1.ErrorDetail` with a stable reason. Retry a\n" +
+		"retryable error after its `retry_delay`; the Go client's producers and consumers do so\n" +
+		"automatically. If `outcome_unknown` is set, a write may have been stored. For partial failures, see\n" +
+		"[producing](../producing.md#http-and-grpc).\n\n" +
+		"In JSON, the reason is in `details[0].debug`:\n\n" +
+		"```json\n" +
+		"{\"code\": \"not_found\", \"message\": \"…\",\n" +
+		" \"details\": [{\"type\": \"malachi.v1.ErrorDetail\", \"value\": \"…\",\n" +
+		"              \"debug\": {\"reason\": \"TOPIC_NOT_FOUND\", \"metadata\": {\"request_id\": \"…\"}}}]}\n" +
+		"```\n\n" +
+		"| reason | Connect code | retryable | meaning |\n" +
+		"| --- | --- | --- | --- |\n")
+	for _, m := range regexp.MustCompile(`(?m)((?:^  // .*\n)+)  ([A-Z_]+) = (\d+);`).FindAllStringSubmatch(string(proto), -1) {
 		number, ok := v1.Reason_value[m[2]]
 		if !ok || number == 0 {
 			continue
 		}
 		code, _, _, _ := rpc.Describe(rpc.Fail(v1.Reason(number), nil, ""))
-		again := "no"
+		retryable := "no"
 		if (&client.Error{Code: code, Reason: v1.Reason(number)}).Temporary() {
-			again = "yes"
+			retryable = "yes"
 		}
-		fmt.Fprintf(&out, "| `%s` | `%s` | %s | %s |\n", m[2], code, again, m[1])
+		meaning := strings.Join(strings.Fields(strings.ReplaceAll(m[1], "//", "")), " ")
+		fmt.Fprintf(&out, "| `%s` | `%s` | %s | %s |\n", m[2], code, retryable, meaning)
 	}
 	if n := strings.Count(out.String(), "\n| `"); n != len(v1.Reason_name)-1 {
 		t.Errorf("%d reasons are explained, of %d", n, len(v1.Reason_name)-1)
 	}
-	out.WriteString("\n## Exit codes of commands\n\n| code | meaning |\n| --- | --- |\n")
+	out.WriteString("\n## CLI exit codes\n\n| code | meaning |\n| --- | --- |\n")
 	for _, e := range exit.Meanings {
 		fmt.Fprintf(&out, "| %d | %s |\n", e.Code, e.Text)
 	}
@@ -164,7 +157,8 @@ func metricsPage(t *testing.T) string {
 		t.Error(err)
 	}
 	var out bytes.Buffer
-	out.WriteString("# Metrics\n\n`GET /metrics` on the operations port, in Prometheus text format, beside those of Go and of the process. [Alerts](../alerts.md) says which to look at.\n\n" +
+	out.WriteString("# Metrics\n\nBrokers serve these Prometheus metrics at `/metrics` on the operations port, along with Go runtime\n" +
+		"and process metrics. See [monitoring and alerts](../alerts.md).\n\n" +
 		"| metric | type | labels | meaning |\n| --- | --- | --- | --- |\n")
 	label := regexp.MustCompile(`(\w+)="`)
 	for _, m := range regexp.MustCompile(`# HELP (malachi_\S+) (.*)\n# TYPE \S+ (\w+)\n(.*)`).FindAllStringSubmatch(w.Body.String(), -1) {
@@ -176,16 +170,21 @@ func metricsPage(t *testing.T) string {
 		}
 		fmt.Fprintf(&out, "| `%s` | %s | %s | %s |\n", m[1], m[3], strings.Join(labels, ", "), m[2])
 	}
-	out.WriteString("\nA broker tells up to 1,998 topics and groups one by one. The others are added up under the name `_others`.\n")
+	out.WriteString("\nA broker reports up to 1,998 topics and groups individually, and sums the rest as `_others`.\n")
 	return out.String()
 }
 
 func limitsPage(*testing.T) string {
 	var out strings.Builder
-	out.WriteString("# Limits\n\nInput beyond a limit is refused immediately. For the limits in the first table the reason is `LIMIT_EXCEEDED`, and the\n" +
-		"error's metadata has `limit`, `limit_UNIT` and, where known, `actual_UNIT` and `record_index`. The HTTP status is 429, but a retry\n" +
-		"cannot succeed. A record's size includes key and headers. The records of a request that go to one range make one batch.\n\n" +
-		"| `limit` | applies to | at most |\n| --- | --- | --- |\n")
+	out.WriteString("# Limits\n\n" +
+		"Limits are not configurable. For hardware requirements, see [sizing](../operations.md#sizing).\n\n" +
+		"## Requests\n\n" +
+		"Exceeding one of these limits fails with `LIMIT_EXCEEDED`. The HTTP status is 429, but a retry\n" +
+		"cannot succeed. The error's metadata has `limit`, `limit_UNIT` and, where known, `actual_UNIT` and\n" +
+		"`record_index`. A record's size includes its key and headers. The records of a request that go to\n" +
+		"one range form one batch.\n\n" +
+		"| `limit` | applies to | maximum |\n" +
+		"| --- | --- | --- |\n")
 	for _, l := range []storage.Limit{
 		storage.LimitRecord, storage.LimitKey, storage.LimitHeaders, storage.LimitHeaderKey, storage.LimitJSONDepth,
 		storage.LimitRecords, storage.LimitBatch, storage.LimitRequest, storage.LimitFields, storage.LimitCursor,
@@ -197,33 +196,31 @@ func limitsPage(*testing.T) string {
 		}
 		fmt.Fprintf(&out, "| `%s` | %s | %s |\n", l.Name, l.Subject, most)
 	}
-	out.WriteString("\n| what | at most |\n| --- | --- |\n")
-	for _, l := range [][2]string{
-		{"a topic's name", fmt.Sprint(storage.MaxTopicName) + " characters"},
-		{"ranges that a topic begins with", fmt.Sprint(storage.MaxInitialRanges)},
-		{"ranges of a topic at a time; in its life", fmt.Sprintf("%d; %d", metadata.MaxActiveRanges, metadata.MaxRanges)},
-		{"topics of a cluster", fmt.Sprint(metadata.MaxTopics) + " for each metadata group (`vnodes`)"},
-		{"segments of a topic", fmt.Sprint(metadata.MaxSegments) + ", those that wait for their deletion aside"},
-		{"consumer groups of a cluster", fmt.Sprint(metadata.MaxGroups) +
-			" for each metadata group (`vnodes`); one topic may have them all"},
-		{"a consumer group's name", fmt.Sprint(storage.MaxTopicName) + " characters"},
-		{"members of a consumer group", fmt.Sprint(group.MaxMembers)},
-		{"a member's name", fmt.Sprint(groups.MaxMemberName) + " B"},
-		{"a member's session timeout", fmt.Sprintf("%d s (at least %d s)",
-			group.MaxSessionMS/1000, group.MinSessionMS/1000)},
+	out.WriteString("\n## Topics and consumer groups\n\n| limit | maximum | error reason |\n| --- | --- | --- |\n")
+	for _, l := range []struct {
+		name    string
+		maximum int
+		reason  v1.Reason
+	}{
+		{"characters in a topic name", storage.MaxTopicName, v1.Reason_INVALID_TOPIC_NAME},
+		{"characters in a group or policy name", storage.MaxTopicName, v1.Reason_INVALID_ARGUMENT},
+		{"initial ranges of a topic", storage.MaxInitialRanges, v1.Reason_INVALID_ARGUMENT},
+		{"ranges requested in a resize", metadata.MaxActiveRanges, v1.Reason_INVALID_ARGUMENT},
+		{"active ranges of a topic after a split", metadata.MaxActiveRanges, v1.Reason_LIMIT_EXCEEDED},
+		{"ranges over a topic's lifetime", metadata.MaxRanges, v1.Reason_LIMIT_EXCEEDED},
+		{"retained segments of a topic", metadata.MaxSegments, v1.Reason_LIMIT_EXCEEDED},
+		{"topics per metadata shard (`vnodes`)", metadata.MaxTopics, v1.Reason_LIMIT_EXCEEDED},
+		{"consumer groups per metadata shard or topic", metadata.MaxGroups, v1.Reason_LIMIT_EXCEEDED},
+		{"members of a consumer group", group.MaxMembers, v1.Reason_LIMIT_EXCEEDED},
+		{"bytes in a member name", groups.MaxMemberName, v1.Reason_INVALID_ARGUMENT},
+		{"session timeout in seconds", group.MaxSessionMS / 1000, v1.Reason_INVALID_ARGUMENT},
 	} {
-		fmt.Fprintf(&out, "| %s | %s |\n", l[0], l[1])
+		fmt.Fprintf(&out, "| %s | %d | `%s` |\n", l.name, l.maximum, l.reason)
 	}
-	return out.String() + sizing
-}
+	return out.String() + `
+## Cluster size
 
-const sizing = `
-## What a broker needs
-
-| what | how much |
-| --- | --- |
-| disk at once | some 260 MB: the journal is written ahead. ` + "`disk_reserve`" + ` must stay free beside it |
-| disk for records | what the [policies](../policies.md) keep, times the copies, divided by the brokers |
-| memory | some 100 MB with 1,000 topics; under load up to 1 GB, also while another broker is away. Each closed segment of the cluster takes some 190 bytes on every broker |
-| open files | one for each open segment and each connection. ` + "`malachi doctor limits`" + ` tells how many this machine allows |
+Keep a cluster below about 30 brokers, because every broker replicates all metadata. This is a
+design guideline and is not enforced.
 `
+}

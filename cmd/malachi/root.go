@@ -1,9 +1,9 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"runtime/debug"
 	"strings"
 
@@ -47,7 +47,7 @@ func newRoot(std terminal.Streams) *cobra.Command {
 		Use:   "malachi",
 		Short: "A replicated log service with tiered storage",
 		Long: "Malachi is a replicated log service with tiered storage.\n\n" +
-			"Data goes to stdout, and messages to stderr.\n\n" + exitCodes(),
+			"Data goes to stdout, and messages to stderr.\n\n" + formatExitCodes(),
 		SilenceErrors: true,
 		SilenceUsage:  true,
 		Version:       version,
@@ -58,9 +58,9 @@ func newRoot(std terminal.Streams) *cobra.Command {
 	root.SetOut(std.Out)
 	root.SetErr(std.Err)
 	root.SetFlagErrorFunc(explainFlagError)
-	root.PersistentFlags().String("server", "", "comma-separated broker URLs or host:port addresses (default $MALACHI_SERVER, or "+session.DefaultServer+")")
-	root.PersistentFlags().String("profile", "", "`NAME` of a connection profile (default $MALACHI_PROFILE, or the current profile)")
-	root.PersistentFlags().String("tls-ca", "", "PEM `FILE` with the CAs to trust (default $MALACHI_TLS_CA, or the system's CAs)")
+	root.PersistentFlags().String("server", "", "comma-separated broker URLs or host:port addresses (default: $MALACHI_SERVER, or "+session.DefaultServer+")")
+	root.PersistentFlags().String("profile", "", "`NAME` of a connection profile (default: $MALACHI_PROFILE, or the current profile)")
+	root.PersistentFlags().String("tls-ca", "", "PEM `FILE` with the CAs to trust (default: $MALACHI_TLS_CA, or the system's CAs)")
 	root.PersistentFlags().Bool("no-discovery", false, "use only the brokers of --server, not the addresses that they advertise")
 	root.AddCommand(server.Commands(std, version)...)
 	root.AddCommand(records.Commands(std)...)
@@ -68,6 +68,8 @@ func newRoot(std terminal.Streams) *cobra.Command {
 	root.AddCommand(offline.NewDoctor(std), support.NewDebug(std, version), top.New(std), session.NewProfile(std), newBench(std), newVersion(std))
 	root.InitDefaultCompletionCmd()
 	root.InitDefaultHelpCmd()
+	root.SetGlobalNormalizationFunc(resolveFlagAlias)
+	useWrappedFlagHelp(root)
 	for _, c := range root.Commands() {
 		switch c.Name() {
 		case "completion":
@@ -77,21 +79,6 @@ func newRoot(std terminal.Streams) *cobra.Command {
 		}
 	}
 	return root
-}
-
-// exitCodes lists what the exit codes mean, in lines for a terminal.
-func exitCodes() string {
-	var b strings.Builder
-	for i, e := range exit.Meanings {
-		switch {
-		case i == 6:
-			b.WriteString(",\n")
-		case i > 0:
-			b.WriteString(", ")
-		}
-		fmt.Fprintf(&b, "%d %s", e.Code, e.Text)
-	}
-	return b.String() + "."
 }
 
 // checkHelpTopic rejects arguments of the help command that do not name a command.
@@ -106,12 +93,33 @@ func checkHelpTopic(cmd *cobra.Command, args []string) error {
 	return flags.Subcommand(found, rest)
 }
 
-// kafkaFlags maps flags of Kafka's tools and rpk to their equivalents.
-var kafkaFlags = map[string]string{
-	"partitions":       "--ranges of malachi topic create or update",
-	"brokers":          "--server",
-	"bootstrap-server": "--server",
-	"from-beginning":   "--from earliest of malachi consume",
+// flagAliases maps the flags of Kafka's tools, and earlier names of Malachi's, to current flags.
+var flagAliases = map[string]string{
+	"bootstrap-server": "server",
+	"brokers":          "server",
+	"partitions":       "ranges",
+	"every":            "interval",
+	"looks":            "count",
+}
+
+// resolveFlagAlias returns the canonical name of a flag.
+func resolveFlagAlias(_ *pflag.FlagSet, name string) pflag.NormalizedName {
+	return pflag.NormalizedName(cmp.Or(flagAliases[name], name))
+}
+
+// kafkaFlagAdvice names the equivalent of a Kafka flag that cmd lacks, or returns "".
+func kafkaFlagAdvice(cmd *cobra.Command, name string) string {
+	switch {
+	case name == "partitions":
+		return "topics have ranges instead: see malachi range --help"
+	case name == "from-beginning":
+		return "use malachi consume --from earliest, which is the default"
+	case name == "replication-factor":
+		return "set it with malachi policy create NAME --replication-factor N, then use that policy for the topic"
+	case name == "topic" && strings.Contains(cmd.Use, "TOPIC"):
+		return "pass the topic as an argument: " + cmd.UseLine()
+	}
+	return ""
 }
 
 // explainFlagError turns a flag parsing error into a usage error with a suggestion.
@@ -123,8 +131,8 @@ func explainFlagError(cmd *cobra.Command, err error) error {
 	var names []string
 	cmd.Flags().VisitAll(func(f *pflag.Flag) { names = append(names, "--"+f.Name) })
 	name := unknown.GetSpecifiedName()
-	if use := kafkaFlags[name]; use != "" {
-		return exit.Usage("%s has no flag --%s; use %s", cmd.CommandPath(), name, use)
+	if advice := kafkaFlagAdvice(cmd, name); advice != "" {
+		return exit.Usage("%s has no flag --%s; %s", cmd.CommandPath(), name, advice)
 	}
 	if len(name) == 1 { // edit distance is meaningless for one letter
 		return exit.Usage("%s has no flag -%s; see %s --help", cmd.CommandPath(), name, cmd.CommandPath())

@@ -1,0 +1,80 @@
+package main
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+)
+
+const (
+	helpWidth = 80
+	// flagColumn is where flag descriptions start. A longer flag gets a line of its own.
+	flagColumn = 28
+)
+
+func init() {
+	cobra.AddTemplateFunc("formatFlags", formatFlags)
+}
+
+// useWrappedFlagHelp makes root and its subcommands list their flags with formatFlags.
+func useWrappedFlagHelp(root *cobra.Command) {
+	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages", " | formatFlags"))
+}
+
+// formatFlags lists flags within helpWidth. Unlike pflag, it prints a boolean flag without
+// "[=true|false]".
+func formatFlags(set *pflag.FlagSet) string {
+	var out strings.Builder
+	set.VisitAll(func(f *pflag.Flag) {
+		if f.Hidden {
+			return
+		}
+		name := "      --" + f.Name
+		if f.Shorthand != "" {
+			name = "  -" + f.Shorthand + ", --" + f.Name
+		}
+		argument, usage := pflag.UnquoteUsage(f)
+		if f.Value.Type() != "bool" {
+			name += " " + argument
+		}
+		switch f.DefValue {
+		case "", "0", "false", "[]":
+		default:
+			usage += " (default: " + f.DefValue + ")"
+		}
+		if len(name)+2 > flagColumn {
+			out.WriteString(name + "\n")
+			name = ""
+		}
+		for _, line := range wrapWords(usage, helpWidth-flagColumn) {
+			fmt.Fprintf(&out, "%-*s%s\n", flagColumn, name, line)
+			name = ""
+		}
+	})
+	return out.String()
+}
+
+// wrapWords breaks text at spaces into lines of at most width bytes, unless a word is longer.
+func wrapWords(text string, width int) (lines []string) {
+	for word := range strings.FieldsSeq(text) {
+		if last := len(lines) - 1; last >= 0 && len(lines[last])+1+len(word) <= width {
+			lines[last] += " " + word
+		} else {
+			lines = append(lines, word)
+		}
+	}
+	return lines
+}
+
+// formatExitCodes returns the paragraph on exit codes for the main help.
+func formatExitCodes() string {
+	var codes []string
+	for _, e := range exit.Meanings {
+		codes = append(codes, fmt.Sprintf("%d %s", e.Code, e.Text))
+	}
+	return strings.Join(wrapWords("Exit codes: "+strings.Join(codes, ", ")+".", helpWidth), "\n")
+}
