@@ -65,8 +65,8 @@ func TestCompose(t *testing.T) {
 	}
 }
 
-// TestComposeObserves: Prometheus asks every broker, and all files that are mounted are there.
-func TestComposeObserves(t *testing.T) {
+// TestComposeScrapesEveryBroker: Prometheus asks every broker, and all files that are mounted are there.
+func TestComposeScrapesEveryBroker(t *testing.T) {
 	p, err := load(t, key, "COMPOSE_PROFILES=minio,obs")
 	if err != nil {
 		t.Fatal(err)

@@ -215,8 +215,8 @@ func TestChartEnvironment(t *testing.T) {
 	}
 }
 
-// TestChartAsAPart: another chart may have this one as a part, with a condition, which Helm hands on as a value.
-func TestChartAsAPart(t *testing.T) {
+// TestChartWorksAsSubchart: another chart may have this one as a part, with a condition, which Helm hands on as a value.
+func TestChartWorksAsSubchart(t *testing.T) {
 	if out, err := render(t, "--set", "config.insecure=true", "--set", "enabled=true"); err != nil {
 		t.Error(out)
 	}
@@ -275,8 +275,8 @@ func TestChartSettings(t *testing.T) {
 	}
 }
 
-// TestChartRefuses: what can't work is told in one line, which names the value and, where that is not plain, what mends it.
-func TestChartRefuses(t *testing.T) {
+// TestChartRejectsInvalidValues: what can't work is told in one line, which names the value and, where that is not plain, what mends it.
+func TestChartRejectsInvalidValues(t *testing.T) {
 	for want, args := range map[string][]string{
 		"at '': additional properties 'replica' not allowed":           {"replica=3"},
 		"at '/config': additional properties 'log_levle' not allowed":  {"config.log_levle=info"},

@@ -11,8 +11,8 @@ import (
 	"testing"
 )
 
-// TestUnitLeavesFaults: what only a person can mend is not tried again every two seconds.
-func TestUnitLeavesFaults(t *testing.T) {
+// TestUnitDoesNotRestartAfterPermanentErrors: what only a person can mend is not tried again every two seconds.
+func TestUnitDoesNotRestartAfterPermanentErrors(t *testing.T) {
 	unit, err := os.ReadFile("systemd/malachi.service")
 	if err != nil {
 		t.Fatal(err)

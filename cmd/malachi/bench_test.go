@@ -28,7 +28,7 @@ func runBenchLine(t *testing.T, args ...string) (code int, out, diag string) {
 	return code, o.String(), e.String()
 }
 
-func TestBenchReportsAndExitsWithNothingWrong(t *testing.T) {
+func TestBenchPrintsReport(t *testing.T) {
 	s := clienttest.Start(t)
 	code, out, diag := runBenchLine(t, "--server", s.URL(), "--ops", s.OpsURL(), "--records", "200", "--batch", "10", "--no-floor", "-o", "json")
 	if code != exit.OK || !strings.Contains(out, `"outcome": "ok"`) || !strings.Contains(out, `"recordsPerSecond"`) {
@@ -77,7 +77,7 @@ func TestBenchWithoutABrokerIsUnavailable(t *testing.T) {
 	}
 }
 
-func TestBenchRefusesWhatItCannotDo(t *testing.T) {
+func TestBenchRejectsInvalidFlags(t *testing.T) {
 	for _, args := range [][]string{
 		{"--rate", "fast"}, {"--rate", "-1"}, {"--record-bytes", "3"}, {"--ranges", "3"}, {"--batch", "10", "--in-flight", "2"}, {"-o", "xml"},
 		{"--ops", "http://127.0.0.1:1"}, {"suite", "--only", "everything"}, {"--compression", "rar"},
@@ -88,8 +88,8 @@ func TestBenchRefusesWhatItCannotDo(t *testing.T) {
 	}
 }
 
-// TestBrokerOfBenchEndsWithIt: nobody would stop it.
-func TestBrokerOfBenchEndsWithIt(t *testing.T) {
+// TestBenchLeavesNoOrphanedBroker: nobody would stop it.
+func TestBenchLeavesNoOrphanedBroker(t *testing.T) {
 	dir := t.TempDir()
 	bench := exec.CommandContext(t.Context(), "malachi", "bench", "--dir", dir, "--no-floor", "--duration", "10m")
 	if err := bench.Start(); err != nil {

@@ -84,7 +84,7 @@ func (l *leaving) GetClusterStatus(context.Context, *v1.GetClusterStatusRequest)
 }
 
 // A decommission that is waited for ends with the broker, and not before; nor does it wait for what will not come.
-func TestDecommissionWaits(t *testing.T) {
+func TestDecommissionWaitsUntilRemovedOrCancelled(t *testing.T) {
 	for name, c := range map[string]struct {
 		states []string
 		code   int

@@ -12,8 +12,8 @@ import (
 	"time"
 )
 
-// TestServiceManagerIsTold: a unit with Type=notify has started when the broker serves, and knows that it drains.
-func TestServiceManagerIsTold(t *testing.T) {
+// TestSystemdIsNotifiedOfReadinessAndShutdown: a unit with Type=notify has started when the broker serves, and knows that it drains.
+func TestSystemdIsNotifiedOfReadinessAndShutdown(t *testing.T) {
 	program, err := exec.LookPath("malachi") // put there by testscript.Main
 	if err != nil {
 		t.Fatal(err)

@@ -222,7 +222,7 @@ func hashTree(t *testing.T, folder string) string {
 }
 
 // A folder of a newer format is refused with 78 by every command that opens one, and not a byte of it changes.
-func TestNewerFolderIsLeftAlone(t *testing.T) {
+func TestNewerDataDirIsRefusedUnchanged(t *testing.T) {
 	folder := t.TempDir()
 	s, err := clienttest.Open(folder, slog.New(slog.DiscardHandler))
 	if err != nil {

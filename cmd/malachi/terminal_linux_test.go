@@ -111,7 +111,7 @@ func (s *screen) ended(t *testing.T, code <-chan int) int {
 }
 
 // An interruption ends a question: nobody has to answer it.
-func TestInterruptedQuestion(t *testing.T) {
+func TestInterruptCancelsPrompt(t *testing.T) {
 	server := clienttest.Start(t).URL()
 	quiet := terminal.Streams{In: strings.NewReader(""), Out: io.Discard, Err: io.Discard}
 	if code := run(t.Context(), []string{"topic", "create", "asked", "--server", server}, quiet); code != exit.OK {
@@ -134,7 +134,7 @@ func TestInterruptedQuestion(t *testing.T) {
 }
 
 // Nothing is written over what is typed into a produce, and its end need not be typed again.
-func TestTypedRecords(t *testing.T) {
+func TestInteractiveProduceShowsNoProgress(t *testing.T) {
 	server := clienttest.Start(t).URL()
 	quiet := terminal.Streams{In: strings.NewReader(""), Out: io.Discard, Err: io.Discard}
 	if code := run(t.Context(), []string{"topic", "create", "typed", "--server", server}, quiet); code != exit.OK {

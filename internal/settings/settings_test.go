@@ -8,8 +8,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// TestBlanks: blanks around a word change nothing.
-func TestBlanks(t *testing.T) {
+// TestSurroundingSpacesAreIgnored: blanks around a word change nothing.
+func TestSurroundingSpacesAreIgnored(t *testing.T) {
 	for _, f := range All {
 		taken := 0
 		for _, word := range []string{"3", "7d", "on", "off", "own", "zone"} {

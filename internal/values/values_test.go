@@ -96,8 +96,8 @@ func TestTime(t *testing.T) {
 	}
 }
 
-// TestServerKeepsPasswords: what is wrong with an address is told without the password in it.
-func TestServerKeepsPasswords(t *testing.T) {
+// TestServerErrorsOmitPasswords: what is wrong with an address is told without the password in it.
+func TestServerErrorsOmitPasswords(t *testing.T) {
 	for s, want := range map[string]string{
 		",":                        `",": want http://host:port, https://host:port or host:port`,
 		"ftp://x":                  `"ftp://x": want http://host:port, https://host:port or host:port`,

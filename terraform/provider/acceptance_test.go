@@ -22,8 +22,8 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 )
 
-// TestExample: the example of docs/terraform.md works as it stands, but for the address of the broker.
-func TestExample(t *testing.T) {
+// TestDocumentedExampleApplies: the example of docs/terraform.md works as it stands, but for the address of the broker.
+func TestDocumentedExampleApplies(t *testing.T) {
 	w, _ := start(t)
 	w.ownProcess()
 	page, err := os.ReadFile("../../docs/terraform.md")
@@ -39,8 +39,8 @@ func TestExample(t *testing.T) {
 	w.plan(nothing)
 }
 
-// TestTopic: what is configured is there, every attribute changes in place, and what is done beside Terraform shows.
-func TestTopic(t *testing.T) {
+// TestTopicUpdatesInPlaceAndDetectsDrift: what is configured is there, every attribute changes in place, and what is done beside Terraform shows.
+func TestTopicUpdatesInPlaceAndDetectsDrift(t *testing.T) {
 	w, c := start(t)
 	w.apply(`
 resource "malachi_storage_policy" "week" {
@@ -95,8 +95,8 @@ resource "malachi_topic" "orders" {
 	w.wants(w.terraform(0, "destroy", "-no-color", "-auto-approve"), "2 destroyed")
 }
 
-// TestPolicy: every setting is created, changed and taken away in place, as the API has it. The same in other words is no change.
-func TestPolicy(t *testing.T) {
+// TestPolicySettingsUpdateInPlace: every setting is created, changed and taken away in place, as the API has it. The same in other words is no change.
+func TestPolicySettingsUpdateInPlace(t *testing.T) {
 	w, c := start(t)
 	values := map[string][2]string{
 		"replication_factor": {"1", "1"}, "min_replicas": {"1", "1"}, "acks": {"all", "quorum"}, "spread_by": {"off", "zone"}, "min_domains": {"1", "1"}, "placement": {"soft", "soft"},
@@ -154,8 +154,8 @@ resource "malachi_storage_policy" "p" {
 	w.wants(w.plan(changes), "1 to add, 0 to change, 0 to destroy")
 }
 
-// TestPolicyInUse: a policy that topics use can be renamed, and removed while they get another one. Else that is refused with how.
-func TestPolicyInUse(t *testing.T) {
+// TestPolicyInUseNeedsCreateBeforeDestroy: a policy that topics use can be renamed, and removed while they get another one. Else that is refused with how.
+func TestPolicyInUseNeedsCreateBeforeDestroy(t *testing.T) {
 	w, _ := start(t)
 	hcl := `
 resource "malachi_storage_policy" "p" {
@@ -176,8 +176,8 @@ resource "malachi_topic" "orders" {
 	w.wants(w.apply(without), "0 added, 1 changed, 1 destroyed")
 }
 
-// TestDeletion: a plan says what would be lost, and refuses to delete a topic that is protected.
-func TestDeletion(t *testing.T) {
+// TestPlanWarnsOfDataLossAndHonorsProtection: a plan says what would be lost, and refuses to delete a topic that is protected.
+func TestPlanWarnsOfDataLossAndHonorsProtection(t *testing.T) {
 	w, c := start(t)
 	hcl := `
 resource "malachi_storage_policy" "week" {
@@ -226,8 +226,8 @@ resource "malachi_topic" "orders" {
 	w.wants(w.terraform(0, "destroy", "-no-color", "-auto-approve"), "2 destroyed")
 }
 
-// TestReplaced: what the state has can be replaced without a look at the broker before. After a provisioner that failed, the way out is told.
-func TestReplaced(t *testing.T) {
+// TestReplaceWorksWithoutRefresh: what the state has can be replaced without a look at the broker before. After a provisioner that failed, the way out is told.
+func TestReplaceWorksWithoutRefresh(t *testing.T) {
 	w, _ := start(t)
 	hcl := `
 resource "malachi_storage_policy" "p" {
@@ -261,8 +261,8 @@ resource "malachi_topic" "b" {
 	w.plan(nothing)
 }
 
-// TestImport: what is there comes under Terraform as it is, and nothing of it changes by that.
-func TestImport(t *testing.T) {
+// TestImportCausesNoChanges: what is there comes under Terraform as it is, and nothing of it changes by that.
+func TestImportCausesNoChanges(t *testing.T) {
 	w, c := start(t, "other")
 	hour, off, copies := durationpb.New(time.Hour), &v1.MaxBytes{Bound: &v1.MaxBytes_Off{Off: true}}, int32(1)
 	if _, err := c.Admin().CreatePolicy(t.Context(), &v1.CreatePolicyRequest{Name: "day", Settings: &v1.PolicySettings{ReplicationFactor: &copies, TieringDelay: hour, RetentionMaxBytes: off}}); err != nil {
@@ -336,8 +336,8 @@ import {
 	}
 }
 
-// TestGroup: a group is made where it is to begin, moves when told to, and is made again when it is gone.
-func TestGroup(t *testing.T) {
+// TestGroupIsCreatedResetAndRecreated: a group is made where it is to begin, moves when told to, and is made again when it is gone.
+func TestGroupIsCreatedResetAndRecreated(t *testing.T) {
 	w, c := start(t, "orders")
 	if err := c.Produce(t.Context(), "orders", client.Record{Value: []byte("x")}); err != nil {
 		t.Fatal(err)
@@ -369,8 +369,8 @@ func TestGroup(t *testing.T) {
 	w.wants(w.terraform(0, "destroy", "-no-color", "-auto-approve"), "1 destroyed")
 }
 
-// TestFaults: each fault of a configuration is told before anything is done, in a line that names the attribute, what it says, and what it should.
-func TestFaults(t *testing.T) {
+// TestPlanReportsInvalidAttributes: each fault of a configuration is told before anything is done, in a line that names the attribute, what it says, and what it should.
+func TestPlanReportsInvalidAttributes(t *testing.T) {
 	w, _ := start(t)
 	w.configure(`
 resource "malachi_topic" "a" {
@@ -436,8 +436,8 @@ resource "malachi_topic" "a" {
 	}
 }
 
-// TestWithoutABroker: what only creates can be planned, with what that leaves out. All else names the server.
-func TestWithoutABroker(t *testing.T) {
+// TestPlanWithoutBrokerWarns: what only creates can be planned, with what that leaves out. All else names the server.
+func TestPlanWithoutBrokerWarns(t *testing.T) {
 	if testing.Short() {
 		t.Skip("it takes seconds")
 	}
@@ -494,8 +494,8 @@ func (older) DescribePolicy(_ context.Context, req *v1.DescribePolicyRequest) (*
 	return &v1.DescribePolicyResponse{Policy: &v1.Policy{Effective: &v1.PolicySettings{ReplicationFactor: &copies}}}, nil
 }
 
-// TestOlderBroker: what it would pass over in silence is refused.
-func TestOlderBroker(t *testing.T) {
+// TestPlanRejectsFeaturesOfNewerBrokers: what it would pass over in silence is refused.
+func TestPlanRejectsFeaturesOfNewerBrokers(t *testing.T) {
 	web := httptest.NewServer(rpc.Handler(rpc.Services{Admin: older{}, Group: noGroups{}}, rpc.Deps{Logger: slog.New(slog.DiscardHandler)}))
 	defer web.Close()
 	w := newWorkspace(t, web.URL)
@@ -537,8 +537,8 @@ func (empty) ListGroups(context.Context, *v1.ListGroupsRequest) (*v1.ListGroupsR
 	return &v1.ListGroupsResponse{}, nil
 }
 
-// TestLowerLevel: what the cluster has only after its level is raised is refused in the plan, with how to raise it.
-func TestLowerLevel(t *testing.T) {
+// TestPlanRequiresFeatureLevel: what the cluster has only after its level is raised is refused in the plan, with how to raise it.
+func TestPlanRequiresFeatureLevel(t *testing.T) {
 	web := httptest.NewServer(rpc.Handler(rpc.Services{Admin: lower{}, Group: empty{}}, rpc.Deps{Logger: slog.New(slog.DiscardHandler)}))
 	defer web.Close()
 	w := newWorkspace(t, web.URL)
@@ -551,8 +551,8 @@ func TestLowerLevel(t *testing.T) {
 	w.wants(w.plan(failed), raise)
 }
 
-// TestLists: data sources have what the API answers.
-func TestLists(t *testing.T) {
+// TestDataSourcesMirrorAPI: data sources have what the API answers.
+func TestDataSourcesMirrorAPI(t *testing.T) {
 	w, _ := start(t, "orders", "other")
 	out := w.apply(`
 data "malachi_topics" "all" {}

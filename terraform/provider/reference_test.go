@@ -120,8 +120,8 @@ func typeText(t attr.Type) string {
 	return "string"
 }
 
-// TestListsAreWhole: a field that the API adds to what a data source shows is to be shown, too.
-func TestListsAreWhole(t *testing.T) {
+// TestDataSourcesExposeEveryField: a field that the API adds to what a data source shows is to be shown, too.
+func TestDataSourcesExposeEveryField(t *testing.T) {
 	for _, l := range lists {
 		fields := l.of.ProtoReflect().Descriptor().Fields()
 		for i := range fields.Len() {

@@ -13,8 +13,8 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 )
 
-// TestPolicyWords: every setting has a flag, and what a table shows can be typed in again. Unset, off and zero are three words.
-func TestPolicyWords(t *testing.T) {
+// TestPolicyFlagsRoundTrip: every setting has a flag, and what a table shows can be typed in again. Unset, off and zero are three words.
+func TestPolicyFlagsRoundTrip(t *testing.T) {
 	inv.Covers(t, "INV-O1")
 	words := map[string][]string{
 		"replication_factor": {"3"}, "min_replicas": {"2", "0"}, "acks": {"all"}, "spread_by": {"zone", "off"}, "min_domains": {"2"}, "placement": {"hard"},
@@ -51,8 +51,8 @@ func TestPolicyWords(t *testing.T) {
 	}
 }
 
-// TestKeepsNothing: off and what is not set keep everything, 0 nothing.
-func TestKeepsNothing(t *testing.T) {
+// TestOnlyZeroRetentionKeepsNothing: off and what is not set keep everything, 0 nothing.
+func TestOnlyZeroRetentionKeepsNothing(t *testing.T) {
 	for args, want := range map[string]bool{
 		"": false, "--retention-max-age=off": false, "--retention-max-age=7d": false, "--retention-max-age=0": true, "--retention-max-bytes=off": false,
 		"--retention-max-bytes=1G": false, "--retention-max-bytes=0": true, "--local-retention-max-age=0": false,

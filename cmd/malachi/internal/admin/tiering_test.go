@@ -14,8 +14,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// TestWhyNotRestored: who has named the topic anew is not told to do so.
-func TestWhyNotRestored(t *testing.T) {
+// TestRestoreConflictAdviceDependsOnRename: who has named the topic anew is not told to do so.
+func TestRestoreConflictAdviceDependsOnRename(t *testing.T) {
 	taken := exit.Explain("http://a:1", &client.Error{Code: connect.CodeAlreadyExists, Reason: v1.Reason_TOPIC_EXISTS})
 	if why := explainRestoreError(taken, ""); !strings.Contains(why, "--topic and --as") {
 		t.Error(why)
@@ -35,8 +35,8 @@ func TestDeletedIsNotRestored(t *testing.T) {
 	}
 }
 
-// TestFlushGivesUp: a flush goes on for as long as less is left each time, and ends once that has stood still for half an hour, whatever else the answers say.
-func TestFlushGivesUp(t *testing.T) {
+// TestFlushFailsOnlyWithoutProgress: a flush goes on for as long as less is left each time, and ends once that has stood still for half an hour, whatever else the answers say.
+func TestFlushFailsOnlyWithoutProgress(t *testing.T) {
 	at := time.Unix(1e9, 0)
 	p := progress{at: at}
 	for _, c := range []struct {

@@ -128,7 +128,7 @@ func flip(r *client.Record) bool {
 }
 
 // The negative control of whole runs: with one byte flipped, or one record dropped, in what is read, the run fails, and no rate is shown.
-func TestSpoiltReadIsNoMeasurement(t *testing.T) {
+func TestCorruptReadFailsTheRun(t *testing.T) {
 	inv.Covers(t, "INV-H1", "INV-H3")
 	broker := clienttest.Start(t)
 	const records = 300
@@ -157,7 +157,7 @@ func TestSpoiltReadIsNoMeasurement(t *testing.T) {
 }
 
 // A call that failed makes the run a failure, even though everything acknowledged can be read.
-func TestFailedCallIsNoMeasurement(t *testing.T) {
+func TestFailedCallFailsTheRun(t *testing.T) {
 	inv.Covers(t, "INV-H3")
 	broker := clienttest.Start(t)
 	to, err := url.Parse(broker.URL())

@@ -42,7 +42,7 @@ func check(streams []*stream, records []written) error {
 	return v.checkComplete()
 }
 
-func TestVerifierTakesWhatWasWritten(t *testing.T) {
+func TestVerifierAcceptsIntactRecords(t *testing.T) {
 	streams, records := write(60)
 	if err := check(streams, records); err != nil {
 		t.Error(err)
@@ -100,7 +100,7 @@ func TestParseMetricsSumsLabels(t *testing.T) {
 	}
 }
 
-func TestConfigTellsEveryFault(t *testing.T) {
+func TestConfigReportsAllErrors(t *testing.T) {
 	err := Config{RecordBytes: 3, Batch: 10, InFlight: 1, Ranges: 3, Rate: -1, Compression: "rar"}.Validate()
 	if err == nil {
 		t.Fatal("taken")

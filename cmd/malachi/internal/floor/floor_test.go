@@ -11,7 +11,7 @@ import (
 )
 
 // What is measured depends on the machine; that it was measured, and that nothing is left behind, does not.
-func TestMeasureGivesAllAndLeavesNothing(t *testing.T) {
+func TestMeasureSetsAllFieldsAndCleansUp(t *testing.T) {
 	dir := t.TempDir()
 	f, err := Measure(t.Context(), dir, 0)
 	if err != nil {
@@ -39,7 +39,7 @@ func TestMeasureEndsWithItsContext(t *testing.T) {
 }
 
 // The yardstick must not be made of what it measures.
-func TestImportsNothingOfOurs(t *testing.T) {
+func TestImportsNoMalachiPackage(t *testing.T) {
 	out, err := exec.CommandContext(t.Context(), "go", "list", "-deps", ".").Output()
 	if err != nil {
 		t.Fatal(err)

@@ -13,8 +13,8 @@ import (
 	"github.com/malachilog/malachi/tiering/doctor"
 )
 
-// TestSpaceAsTheBrokerSeesIt: what is free is compared with the reserve that the broker keeps.
-func TestSpaceAsTheBrokerSeesIt(t *testing.T) {
+// TestFreeSpaceIsComparedWithReserve: what is free is compared with the reserve that the broker keeps.
+func TestFreeSpaceIsComparedWithReserve(t *testing.T) {
 	const gib = 1 << 30
 	for _, c := range []struct {
 		reserve, free, total uint64
@@ -30,8 +30,8 @@ func TestSpaceAsTheBrokerSeesIt(t *testing.T) {
 	}
 }
 
-// TestFolderOfAnotherUser: who may not look whether a broker runs is not told to end what uses its ports.
-func TestFolderOfAnotherUser(t *testing.T) {
+// TestUnreadableDataDirCausesNoPortFaults: who may not look whether a broker runs is not told to end what uses its ports.
+func TestUnreadableDataDirCausesNoPortFaults(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -48,8 +48,8 @@ func TestFolderOfAnotherUser(t *testing.T) {
 	}
 }
 
-// TestHangingBroker: a process that hangs takes connections all the same, and does not answer.
-func TestHangingBroker(t *testing.T) {
+// TestHungBrokerIsDetected: a process that hangs takes connections all the same, and does not answer.
+func TestHungBrokerIsDetected(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)

@@ -27,7 +27,7 @@ type consumeFlags struct {
 	format, grep, key, cursorFile     string
 	merge                             flags.Choice
 	group, member                     string
-	placed                            bool // --from was given
+	fromGiven                         bool // --from was given
 	session, workTimeout              time.Duration
 }
 
@@ -78,7 +78,7 @@ func newConsume(std terminal.Streams) *cobra.Command {
 	fl.BoolVar(&f.raw, "raw", false, "write control characters to a terminal as they are")
 	out := flags.Output(cmd, "text is one value a line, json one record a line", "text", "json")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if err := f.check(fl.Changed, out.Value); err != nil {
+		if err := f.validate(fl.Changed, out.Value); err != nil {
 			return err
 		}
 		now := time.Now()
@@ -90,7 +90,7 @@ func newConsume(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		keep, err := f.filter(fl.Changed("key"))
+		keep, err := f.buildFilter(fl.Changed("key"))
 		if err != nil {
 			return err
 		}
@@ -98,16 +98,16 @@ func newConsume(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		tellTime(std.Err, "--from", f.from, now)
-		tellTime(std.Err, "--until", f.until, now)
+		reportParsedTime(std.Err, "--from", f.from, now)
+		reportParsedTime(std.Err, "--until", f.until, now)
 		r := reader{keep: keep, format: format, count: f.count, config: client.ConsumeConfig{From: start, Until: until, ExitAtEnd: f.exitAtEnd, FailOnGap: f.failOnGap}}
-		return consume(cmd, std, args, f, r)
+		return runConsume(cmd, std, args, f, r)
 	}
 	return cmd
 }
 
-// check refuses flags that do not go together.
-func (f *consumeFlags) check(given func(flag string) bool, output string) error {
+// validate refuses flags that do not go together.
+func (f *consumeFlags) validate(given func(flag string) bool, output string) error {
 	switch {
 	case given("count") && f.count < 1:
 		return exit.Usage("-n %d: want at least 1", f.count)
@@ -115,7 +115,7 @@ func (f *consumeFlags) check(given func(flag string) bool, output string) error 
 		return exit.Usage("--follow and --exit-at-end exclude each other")
 	case f.follow && f.until != "":
 		return exit.Usage("--follow and --until exclude each other")
-	case f.merge.Value != "" && (!f.ends() || f.count > 0):
+	case f.merge.Value != "" && (!f.hasFixedEnd() || f.count > 0):
 		return exit.Usage("--merge sorts what there is: it wants --exit-at-end or --until, and no -n")
 	case f.format != "" && output == "json":
 		return exit.Usage("--format and -o json exclude each other")
@@ -128,11 +128,11 @@ func completeTopics(cmd *cobra.Command, _ []string, word string) ([]cobra.Comple
 	return session.CompleteTopic(cmd, nil, word)
 }
 
-// ends reports whether the reading has an end that does not depend on what it finds.
-func (f *consumeFlags) ends() bool { return f.exitAtEnd || f.until != "" }
+// hasFixedEnd reports whether the reading has an end that does not depend on what it finds.
+func (f *consumeFlags) hasFixedEnd() bool { return f.exitAtEnd || f.until != "" }
 
-// filter says which records are wanted; nil: all.
-func (f *consumeFlags) filter(keyed bool) (func(*client.Record) bool, error) {
+// buildFilter says which records are wanted; nil: all.
+func (f *consumeFlags) buildFilter(keyed bool) (func(*client.Record) bool, error) {
 	if !keyed && f.grep == "" {
 		return nil, nil
 	}
@@ -169,7 +169,7 @@ func parseUntil(s string, now time.Time) (client.Start, error) {
 	return client.At(t), nil
 }
 
-func consume(cmd *cobra.Command, std terminal.Streams, topics []string, f consumeFlags, as reader) error {
+func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f consumeFlags, as reader) error {
 	ctx, stop := context.WithCancelCause(cmd.Context())
 	defer stop(nil)
 	terminal.OnUnread(std.Out, func() { stop(syscall.EPIPE) })
@@ -234,22 +234,22 @@ func consume(cmd *cobra.Command, std terminal.Streams, topics []string, f consum
 		n, damaged = n+r.n, damaged+r.damaged
 		if f.group != "" {
 			if r.n > 0 || err == nil {
-				r.tellGroup(f.group)
+				r.reportGroupProgress(f.group)
 			}
 			continue
 		}
-		if terr := r.tell(ctx, cursors, len(topics) > 1, err); terr != nil {
+		if terr := r.reportCursor(ctx, cursors, len(topics) > 1, err); terr != nil {
 			return terr
 		}
 	}
 	switch {
 	case errors.As(err, new(*writeError)):
 		return err
-	case ctx.Err() != nil && f.count == 0 && !f.ends(): // the way to end it
+	case ctx.Err() != nil && f.count == 0 && !f.hasFixedEnd(): // the way to end it
 	case ctx.Err() != nil && err != nil:
 		return fmt.Errorf("read %s: %w: %w", terminal.Count(n, "record"), exit.ErrPartly, exit.ErrInterrupted)
 	case err != nil:
-		return ofCall(ctx, s, "consume", err)
+		return explainReadError(ctx, s, "consume", err)
 	}
 	if damaged > 0 {
 		return fmt.Errorf("damaged batches were left out: %d: %w", damaged, exit.ErrCheck)

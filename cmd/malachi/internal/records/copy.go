@@ -63,8 +63,8 @@ func newCopy(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		tellTime(std.Err, "--from", f.from, now)
-		tellTime(std.Err, "--until", f.until, now)
+		reportParsedTime(std.Err, "--from", f.from, now)
+		reportParsedTime(std.Err, "--until", f.until, now)
 		return copyTopic(cmd, std, args[0], args[1], f, client.ConsumeConfig{From: start, Until: until, ExitAtEnd: !f.follow})
 	}
 	return cmd
@@ -87,10 +87,10 @@ func copyTopic(cmd *cobra.Command, std terminal.Streams, from, to string, f copy
 	}
 	w := &copier{session: target, topic: to}
 	defer target.Quit()
-	if err := differ(ctx, source, from, target, to); err != nil {
+	if err := checkCopyTarget(ctx, source, from, target, to); err != nil {
 		return err
 	}
-	closing, end := outlive(ctx) // what was read is written, also after an interruption: the cursor is behind it
+	closing, end := withStopGrace(ctx) // what was read is written, also after an interruption: the cursor is behind it
 	defer end()
 	r := reader{
 		session: source, std: std, config: config, cursors: cursors,
@@ -98,19 +98,19 @@ func copyTopic(cmd *cobra.Command, std terminal.Streams, from, to string, f copy
 		write:  func(r *client.Record, _ []byte) error { return w.write(closing, r) },
 		flush:  func() error { return w.flush(closing) },
 	}
-	stop := terminal.ShowProgress(std.Err, func() string { return fmt.Sprintf("%d copied", w.count()) })
+	stop := terminal.ShowProgress(std.Err, func() string { return fmt.Sprintf("%d copied", w.storedCount()) })
 	readers, err := readTopics(ctx, []string{from}, r, cursors)
 	flushed := w.flush(closing)
 	stop()
 	if readers == nil {
 		return err
 	}
-	stored := w.count()
+	stored := w.storedCount()
 	text := "copied " + terminal.Count(stored, "record")
 	if flushed != nil {
-		return ended(stored, text, flushed)
+		return incompleteError(stored, text, flushed)
 	}
-	at := plainCursor(ctx, source.Client, from, readers[0].consumer)
+	at := serverCursor(ctx, source.Client, from, readers[0].consumer)
 	if err := cursors.save(from, at); err != nil {
 		return err
 	}
@@ -121,9 +121,9 @@ func copyTopic(cmd *cobra.Command, std terminal.Streams, from, to string, f copy
 	case err == nil, ctx.Err() != nil && f.follow:
 		terminal.Say(std.Err, "%s", text)
 	case ctx.Err() != nil:
-		return ended(stored, text, exit.ErrInterrupted)
+		return incompleteError(stored, text, exit.ErrInterrupted)
 	default:
-		return ended(stored, text, ofCall(ctx, source, "copy", err))
+		return incompleteError(stored, text, explainReadError(ctx, source, "copy", err))
 	}
 	if n := readers[0].damaged; n > 0 {
 		return fmt.Errorf("damaged batches were left out: %d: %w", n, exit.ErrCheck)
@@ -140,13 +140,13 @@ func openTarget(cmd *cobra.Command, f copyFlags) (*session.Session, error) {
 	}
 	var cfg client.Config
 	if !f.spread {
-		inOrder(&cfg)
+		preserveInputOrder(&cfg)
 	}
 	return session.Open(cmd, cfg)
 }
 
-// differ refuses to copy a topic to itself, and to one that is not there.
-func differ(ctx context.Context, source *session.Session, from string, target *session.Session, to string) error {
+// checkCopyTarget refuses to copy a topic to itself, and to one that is not there.
+func checkCopyTarget(ctx context.Context, source *session.Session, from string, target *session.Session, to string) error {
 	var uids [2]string
 	for i, t := range []struct {
 		s    *session.Session
@@ -178,14 +178,14 @@ func (w *copier) write(ctx context.Context, r *client.Record) error {
 	if err := w.failure(); err != nil {
 		return err
 	}
-	err := w.session.ProduceAsync(ctx, w.topic, *r, w.result)
+	err := w.session.ProduceAsync(ctx, w.topic, *r, w.recordResult)
 	if err != nil {
-		w.result(client.Result{Err: err})
+		w.recordResult(client.Result{Err: err})
 	}
 	return err
 }
 
-func (w *copier) result(r client.Result) {
+func (w *copier) recordResult(r client.Result) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	switch {
@@ -202,7 +202,7 @@ func (w *copier) failure() error {
 	return w.failed
 }
 
-func (w *copier) count() int {
+func (w *copier) storedCount() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.stored

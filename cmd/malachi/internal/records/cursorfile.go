@@ -81,16 +81,16 @@ func readCursors(path string) (map[string]string, error) {
 	return at, nil
 }
 
-// start is where to begin with a topic: where the file says, else at otherwise.
-func (c *cursorFile) start(topic string, otherwise client.Start) client.Start {
+// startPosition is where to begin with a topic: where the file says, else at otherwise.
+func (c *cursorFile) startPosition(topic string, otherwise client.Start) client.Start {
 	if c == nil || c.at[topic] == "" {
 		return otherwise
 	}
 	return client.Cursor(c.at[topic])
 }
 
-// explain says of a topic's cursor that is refused that it came from the file: no other flag helps then.
-func (c *cursorFile) explain(topic string, err error) error {
+// explainBadCursor says of a topic's cursor that is refused that it came from the file: no other flag helps then.
+func (c *cursorFile) explainBadCursor(topic string, err error) error {
 	if c == nil || c.at[topic] == "" {
 		return err
 	}
@@ -115,9 +115,9 @@ func (c *cursorFile) save(topic, cursor string) error {
 	return writeCursors(c.path, all)
 }
 
-// plainCursor is where a consumer stands, as a server's cursor, which every client takes: within a page the SDK has one that only it reads. Without an
+// serverCursor is where a consumer stands, as a server's cursor, which every client takes: within a page the SDK has one that only it reads. Without an
 // answer it stays that.
-func plainCursor(ctx context.Context, c *client.Client, topic string, of *client.Consumer) string {
+func serverCursor(ctx context.Context, c *client.Client, topic string, of *client.Consumer) string {
 	at := of.Cursor()
 	if at == of.CursorAtPage() {
 		return at
@@ -127,7 +127,7 @@ func plainCursor(ctx context.Context, c *client.Client, topic string, of *client
 	if err != nil {
 		return at
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), doubtPatience)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), degradedReadTimeout)
 	defer cancel()
 	for _, err := range r.Records(ctx) {
 		if err != nil {

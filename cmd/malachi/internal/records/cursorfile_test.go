@@ -9,8 +9,8 @@ import (
 	"github.com/malachilog/malachi/client"
 )
 
-// TestCursorFileOfSeveralCommands: what another command notes of its topic stays, also behind a link, and in a file that an editor has saved with a mark.
-func TestCursorFileOfSeveralCommands(t *testing.T) {
+// TestCursorFileKeepsOtherTopics: what another command notes of its topic stays, also behind a link, and in a file that an editor has saved with a mark.
+func TestCursorFileKeepsOtherTopics(t *testing.T) {
 	folder := t.TempDir()
 	file, link := filepath.Join(folder, "file"), filepath.Join(folder, "link")
 	a, b := strings.Repeat("a", 30), strings.Repeat("b", 30)
@@ -24,7 +24,7 @@ func TestCursorFileOfSeveralCommands(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if first.start("one", client.Latest()) != client.Cursor(a) {
+	if first.startPosition("one", client.Latest()) != client.Cursor(a) {
 		t.Error("the cursor behind the mark was not found")
 	}
 	second, err := openCursorFile(file)

@@ -20,9 +20,9 @@ type encodingError struct{ error }
 // Unwrap gives the cause.
 func (e encodingError) Unwrap() error { return e.error }
 
-// decode makes UTF-8 of a stream that begins with the mark of UTF-16. It waits for a second byte only behind the first of such a mark: who types one
+// detectUTF16 makes UTF-8 of a stream that begins with the mark of UTF-16. It waits for a second byte only behind the first of such a mark: who types one
 // character must not be waited for.
-func (l *lines) decode() {
+func (l *lines) detectUTF16() {
 	if first, _ := l.r.Peek(1); len(first) == 0 || first[0] != 0xff && first[0] != 0xfe {
 		return
 	}
@@ -37,20 +37,20 @@ func (l *lines) decode() {
 		return
 	}
 	_, _ = l.r.Discard(len(mark)) // it is in the buffer
-	l.r, l.wide = bufio.NewReaderSize(transform.NewReader(l.r, wideText{order: order}), lineBuffer), true
+	l.r, l.wide = bufio.NewReaderSize(transform.NewReader(l.r, utf16Decoder{order: order}), lineBuffer), true
 }
 
-// wideText makes UTF-8 of UTF-16. Of half a character it makes a byte that UTF-8 does not have, so that the line can be refused: U+FFFD, which other decoders
+// utf16Decoder makes UTF-8 of UTF-16. Of half a character it makes a byte that UTF-8 does not have, so that the line can be refused: U+FFFD, which other decoders
 // put there, may be in the file itself.
-type wideText struct {
+type utf16Decoder struct {
 	transform.NopResetter
 	order binary.ByteOrder
 }
 
 // Transform is that of transform.Transformer.
-func (w wideText) Transform(dst, src []byte, atEnd bool) (written, read int, err error) {
+func (w utf16Decoder) Transform(dst, src []byte, atEnd bool) (written, read int, err error) {
 	for read < len(src) {
-		r, size := w.char(src[read:])
+		r, size := w.decodeRune(src[read:])
 		switch {
 		case r < 0 && len(src)-read < 4 && !atEnd:
 			return written, read, transform.ErrShortSrc
@@ -67,8 +67,8 @@ func (w wideText) Transform(dst, src []byte, atEnd bool) (written, read int, err
 	return written, read, nil
 }
 
-// char is the first character of b, and its bytes there; -1 is half of one.
-func (w wideText) char(b []byte) (r rune, size int) {
+// decodeRune is the first character of b, and its bytes there; -1 is half of one.
+func (w utf16Decoder) decodeRune(b []byte) (r rune, size int) {
 	if len(b) < 2 {
 		return -1, len(b)
 	}
@@ -83,8 +83,8 @@ func (w wideText) char(b []byte) (r rune, size int) {
 	return -1, 2
 }
 
-// encoding names the one of a first line that cannot be stored as text; else it is empty.
-func (l *lines) encoding(line []byte) string {
+// unsupportedEncoding names the one of a first line that cannot be stored as text; else it is empty.
+func (l *lines) unsupportedEncoding(line []byte) string {
 	switch {
 	case l.wide && bytes.HasPrefix(line, []byte{0}): // the mark of UTF-32 begins with that of UTF-16
 		return "UTF-32LE"
@@ -93,11 +93,11 @@ func (l *lines) encoding(line []byte) string {
 	case bytes.HasPrefix(line, []byte("\x00\x00\xfe\xff")):
 		return "UTF-32BE"
 	}
-	return encodingOfLetters(line)
+	return guessWideEncoding(line)
 }
 
-// encodingOfLetters knows text of plain letters by the zeros around each.
-func encodingOfLetters(line []byte) string {
+// guessWideEncoding knows text of plain letters by the zeros around each.
+func guessWideEncoding(line []byte) string {
 	var zeros [4]int // by their place in a group of four bytes
 	for i, b := range line {
 		if b == 0 {

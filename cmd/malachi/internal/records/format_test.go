@@ -54,7 +54,7 @@ func TestTextFormat(t *testing.T) {
 }
 
 // However little memory there is, records come in the order of their times, and those of one time as they were given.
-func TestMerge(t *testing.T) {
+func TestMergeSortsStablyInBoundedMemory(t *testing.T) {
 	t.Setenv("TMPDIR", t.TempDir())
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
@@ -99,7 +99,7 @@ func TestMerge(t *testing.T) {
 func TestCursorFile(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "cursors")
 	c, err := openCursorFile(path)
-	if err != nil || c.start("a", client.Latest()) == client.Earliest() {
+	if err != nil || c.startPosition("a", client.Latest()) == client.Earliest() {
 		t.Fatalf("a file that is not there: %v", err)
 	}
 	a, b := strings.Repeat("A", 30), strings.Repeat("B", 30)
@@ -111,7 +111,7 @@ func TestCursorFile(t *testing.T) {
 	if text, err := os.ReadFile(path); err != nil || string(text) != "a "+a+"\nb "+b+"\n" {
 		t.Errorf("it holds %q, %v", text, err)
 	}
-	if c, err = openCursorFile(path); err != nil || c.start("a", client.Earliest()) != client.Cursor(a) || c.start("c", client.Earliest()) != client.Earliest() {
+	if c, err = openCursorFile(path); err != nil || c.startPosition("a", client.Earliest()) != client.Cursor(a) || c.startPosition("c", client.Earliest()) != client.Earliest() {
 		t.Errorf("read again: %+v, %v", c, err)
 	}
 	if err := os.WriteFile(path, []byte("some notes\n"), 0o600); err != nil {
@@ -120,7 +120,7 @@ func TestCursorFile(t *testing.T) {
 	if _, err := openCursorFile(path); exit.Code(err) != exit.WrongUsage { // it must not be overwritten
 		t.Errorf("another file: %v", err)
 	}
-	if c, err = openCursorFile(""); err != nil || c.save("a", a) != nil || c.start("a", client.Earliest()) != client.Earliest() {
+	if c, err = openCursorFile(""); err != nil || c.save("a", a) != nil || c.startPosition("a", client.Earliest()) != client.Earliest() {
 		t.Errorf("no file: %v", err)
 	}
 }

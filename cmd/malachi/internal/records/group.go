@@ -23,7 +23,7 @@ const leaveTimeout = 5 * time.Second
 
 // checkGroup refuses flags that do not go with --group.
 func (f *consumeFlags) checkGroup(given func(flag string) bool) error {
-	f.placed = given("from")
+	f.fromGiven = given("from")
 	switch {
 	case given("group") && f.group == "", given("cursor-file") && f.cursorFile == "":
 		return exit.Usage("--group or --cursor-file is empty: everything would be read again each time")
@@ -54,7 +54,7 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) 
 	for _, topic := range topics {
 		r := as
 		r.topic = topic
-		r.tellGroupStays(ctx, f)
+		r.warnIfFromIgnored(ctx, f)
 		some, stop := context.WithCancelCause(reading)
 		allowOutput := sync.OnceFunc(sorting.Done)
 		flush := func() error {
@@ -82,7 +82,7 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) 
 					terminal.Say(r.std.Err, "malachi: group %s has other members: --merge sorts only the records between two commits", f.group)
 				}
 				members = a.Members
-				r.tellAssigned(f.group, a)
+				r.reportAssignment(f.group, a)
 			},
 			BeforeCommit: flush,
 		})
@@ -106,9 +106,9 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) 
 	return readers, err
 }
 
-// tellGroupStays says that --from does not move a group that is there.
-func (r *reader) tellGroupStays(ctx context.Context, f consumeFlags) {
-	if !f.placed {
+// warnIfFromIgnored says that --from does not move a group that is there.
+func (r *reader) warnIfFromIgnored(ctx context.Context, f consumeFlags) {
+	if !f.fromGiven {
 		return
 	}
 	if _, err := r.session.Groups().DescribeGroup(ctx, &malachiv1.DescribeGroupRequest{Topic: r.topic, Group: f.group}); err == nil {
@@ -148,7 +148,7 @@ func commitWritten(ctx context.Context, m *client.Member) error {
 	return m.Commit(ctx)
 }
 
-func (r *reader) tellAssigned(group string, a client.Assigned) {
+func (r *reader) reportAssignment(group string, a client.Assigned) {
 	switch {
 	case a.Ranges == 0 && a.Coming == 0 && a.Members > 1:
 		terminal.Say(r.std.Err, "malachi: group %s has a reader for each range of %s, so this one waits; give the topic more with malachi topic update %s --ranges N", group, r.topic, r.topic)
@@ -159,7 +159,7 @@ func (r *reader) tellAssigned(group string, a client.Assigned) {
 	}
 }
 
-// tellGroup says how much was read.
-func (r *reader) tellGroup(group string) {
+// reportGroupProgress says how much was read.
+func (r *reader) reportGroupProgress(group string) {
 	terminal.Say(r.std.Err, "malachi: read %s of %s; group %s goes on behind them", terminal.Count(r.n, "record"), r.topic, group)
 }

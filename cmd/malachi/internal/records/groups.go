@@ -152,11 +152,11 @@ func newGroupReset(std terminal.Streams) *cobra.Command {
 			return exit.Usage("malachi group reset: say where the group is to go on, such as --to earliest")
 		}
 		now := time.Now()
-		at, err := parsePlace("--to", to, now)
+		at, err := parsePosition("--to", to, now)
 		if err != nil {
 			return err
 		}
-		tellTime(std.Err, "--to", to, now)
+		reportParsedTime(std.Err, "--to", to, now)
 		s, err := session.Open(cmd, client.Config{})
 		if err != nil {
 			return err

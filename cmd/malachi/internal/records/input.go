@@ -27,8 +27,8 @@ type input struct {
 // errBlank is a line that stands for no record.
 var errBlank = errors.New("blank line")
 
-// most is the number of bytes that a line can need for one record.
-func (in *input) most() int {
+// maxLineBytes is the number of bytes that a line can need for one record.
+func (in *input) maxLineBytes() int {
 	if in.format == "json" {
 		const fields = 64 << 10 // names, braces, spaces
 		return len(`\u0000`)*storage.MaxRecordBytes + fields
@@ -36,8 +36,8 @@ func (in *input) most() int {
 	return storage.MaxRecordBytes + len(in.keySep)
 }
 
-// record reads a line. The record shares its memory. Errors: errBlank, or a fault of the line.
-func (in *input) record(line []byte) (client.Record, error) {
+// parseLine reads a line. The record shares its memory. Errors: errBlank, or a fault of the line.
+func (in *input) parseLine(line []byte) (client.Record, error) {
 	r := in.template
 	r.Value = line
 	switch {
@@ -46,7 +46,7 @@ func (in *input) record(line []byte) (client.Record, error) {
 			return r, errBlank
 		}
 		if in.format == "json" {
-			return in.whole(line)
+			return in.parseJSONRecord(line)
 		}
 		key, err := jsonField(line, in.keyField)
 		r.Key = key
@@ -64,8 +64,8 @@ func (in *input) record(line []byte) (client.Record, error) {
 	return r, nil
 }
 
-// whole reads a malachi.v1.Record, as recordJSON writes it.
-func (in *input) whole(line []byte) (client.Record, error) {
+// parseJSONRecord reads a malachi.v1.Record, as recordJSON writes it.
+func (in *input) parseJSONRecord(line []byte) (client.Record, error) {
 	if !utf8.Valid(line) {
 		return client.Record{}, exit.Usage("%s", notUTF8)
 	}

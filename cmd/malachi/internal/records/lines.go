@@ -22,26 +22,26 @@ const (
 // lines cuts a stream at newlines. Text comes as a clean file has it: UTF-8, without byte order marks and carriage returns. raw keeps every
 // byte.
 type lines struct {
-	r    *bufio.Reader
-	raw  bool
-	most int // bytes of a line
-	n    int // the line that next returned last, from 1
-	buf  []byte
-	over bool // the line goes on, and is refused
-	wide bool // the stream was UTF-16
+	r          *bufio.Reader
+	raw        bool
+	maxBytes   int // bytes of a line
+	n          int // the line that next returned last, from 1
+	buf        []byte
+	discarding bool // the line goes on, and is refused
+	wide       bool // the stream was UTF-16
 }
 
 func newLines(r io.Reader, most int, raw bool) *lines {
-	return &lines{r: bufio.NewReaderSize(&untilEnd{r: r}, lineBuffer), raw: raw, most: most + lineSlack}
+	return &lines{r: bufio.NewReaderSize(&stickyErrorReader{r: r}, lineBuffer), raw: raw, maxBytes: most + lineSlack}
 }
 
-// untilEnd is a stream that is not read again once it has ended: a terminal would wait for another end to be typed.
-type untilEnd struct {
+// stickyErrorReader is a stream that is not read again once it has ended: a terminal would wait for another end to be typed.
+type stickyErrorReader struct {
 	r     io.Reader
 	ended error
 }
 
-func (u *untilEnd) Read(b []byte) (n int, err error) {
+func (u *stickyErrorReader) Read(b []byte) (n int, err error) {
 	if u.ended == nil {
 		n, u.ended = u.r.Read(b)
 	}
@@ -52,7 +52,7 @@ func (u *untilEnd) Read(b []byte) (n int, err error) {
 // storage.ErrTooLarge, or an exit.UsageError, after which the next line can be read; an encodingError; or that of the stream.
 func (l *lines) next() ([]byte, error) {
 	if l.n == 0 && !l.raw {
-		l.decode()
+		l.detectUTF16()
 	}
 	line, err := l.read()
 	if err != nil || l.raw {
@@ -62,7 +62,7 @@ func (l *lines) next() ([]byte, error) {
 		if bytes.HasPrefix(line, []byte("\x1f\x8b\x08")) {
 			return nil, encodingError{exit.Usage("it is compressed with gzip: pipe the file through zcat; --raw stores it as it is")}
 		}
-		if name := l.encoding(line); name != "" {
+		if name := l.unsupportedEncoding(line); name != "" {
 			return nil, encodingError{exit.Usage("it looks like %s: convert the file, such as with iconv -f %s -t UTF-8; --raw stores it as it is", name, name)}
 		}
 	}
@@ -81,13 +81,13 @@ func (l *lines) read() ([]byte, error) {
 		switch {
 		case err != nil && !more && !errors.Is(err, io.EOF):
 			return nil, fmt.Errorf("read: %w", err)
-		case l.over: // the rest of a line that was refused
-			l.over = more
-		case l.n == 1 && err != nil && (!more || len(l.buf)+len(part) > l.most) && l.switchToCR(part):
+		case l.discarding: // the rest of a line that was refused
+			l.discarding = more
+		case l.n == 1 && err != nil && (!more || len(l.buf)+len(part) > l.maxBytes) && l.switchToCR(part):
 			l.buf = l.buf[:0]
-		case len(l.buf)+len(part) > l.most:
-			l.over = more
-			return nil, fmt.Errorf("it is longer than %d bytes, the most that it may have: %w", l.most-lineSlack, storage.ErrTooLarge)
+		case len(l.buf)+len(part) > l.maxBytes:
+			l.discarding = more
+			return nil, fmt.Errorf("it is longer than %d bytes, the most that it may have: %w", l.maxBytes-lineSlack, storage.ErrTooLarge)
 		case more:
 			l.buf = append(l.buf, part...)
 		default:
@@ -96,7 +96,7 @@ func (l *lines) read() ([]byte, error) {
 				l.buf = append(l.buf, part...)
 				line = l.buf
 			}
-			text := l.clean(line)
+			text := l.trimLine(line)
 			if len(text) == 0 && err != nil { // nothing but a mark is nothing
 				return nil, io.EOF
 			}
@@ -137,9 +137,9 @@ func (c *crLines) Read(p []byte) (int, error) {
 	return len(out), err
 }
 
-// clean takes off what is no content: the newline, and, of text, a carriage return before it and a byte order mark, which files that were put together
+// trimLine takes off what is no content: the newline, and, of text, a carriage return before it and a byte order mark, which files that were put together
 // have in the middle, too.
-func (l *lines) clean(line []byte) []byte {
+func (l *lines) trimLine(line []byte) []byte {
 	line, ended := bytes.CutSuffix(line, []byte("\n"))
 	if l.raw {
 		return line

@@ -23,7 +23,7 @@ func readLines(t *testing.T, r io.Reader, most int, raw bool) (got []string) {
 		switch {
 		case errors.Is(err, io.EOF):
 			return got
-		case err != nil && ofLine(err):
+		case err != nil && isLineError(err):
 			line = []byte("!")
 		case err != nil:
 			t.Fatal(err)
@@ -33,7 +33,7 @@ func readLines(t *testing.T, r io.Reader, most int, raw bool) (got []string) {
 }
 
 // Text is read as the clean file would be, however it was saved, and in whatever pieces it comes.
-func TestLines(t *testing.T) {
+func TestLinesNormalizeEncodingAndLineEnds(t *testing.T) {
 	long := strings.Repeat("x", 300<<10) // longer than the reader's buffer
 	for in, want := range map[string][]string{
 		"":                                  nil,
@@ -79,7 +79,7 @@ func TestLines(t *testing.T) {
 }
 
 // A file in an encoding that is not read is refused whole, with the name that iconv has for it.
-func TestOtherEncodings(t *testing.T) {
+func TestUnsupportedEncodingsAreRefused(t *testing.T) {
 	for in, want := range map[string]string{
 		"a\x00b\x00\n\x00": "UTF-16LE",
 		"\x00a\x00b\x00\n": "UTF-16BE",
@@ -97,14 +97,14 @@ func TestOtherEncodings(t *testing.T) {
 			}
 			continue
 		}
-		if err == nil || ofLine(err) || !strings.Contains(err.Error(), "iconv -f "+want+" ") {
+		if err == nil || isLineError(err) || !strings.Contains(err.Error(), "iconv -f "+want+" ") {
 			t.Errorf("%q: got %v, want %s", in, err, want)
 		}
 	}
 }
 
 // A line that is too long costs itself and no memory.
-func TestLineLimit(t *testing.T) {
+func TestOverlongLineIsSkippedInBoundedMemory(t *testing.T) {
 	full := strings.Repeat("x", storage.MaxRecordBytes)
 	in := "a\n" + full + "\r\n" + full + full + "\nb\n" + strings.Repeat(full, 2)
 	if got := readLines(t, strings.NewReader(in), storage.MaxRecordBytes, false); !reflect.DeepEqual(got, []string{"a", full, "!", "b", "!"}) {
@@ -129,7 +129,7 @@ func (endless) Read(b []byte) (int, error) {
 	return len(b), nil
 }
 
-func TestKeysOfLines(t *testing.T) {
+func TestKeysAreExtractedFromLines(t *testing.T) {
 	field := func(path string) *input { return &input{format: "text", keyField: path} }
 	sep := func(s string) *input { return &input{format: "text", keySep: s} }
 	const bad, blank = "!", "-"
@@ -165,12 +165,12 @@ func TestKeysOfLines(t *testing.T) {
 		{sep(":"), "", blank},
 		{sep("\t"), "\t", `""`},
 	} {
-		r, err := c.in.record([]byte(c.line))
+		r, err := c.in.parseLine([]byte(c.line))
 		got := fmt.Sprintf("%q", r.Key)
 		switch {
 		case errors.Is(err, errBlank):
 			got = blank
-		case err != nil && ofLine(err):
+		case err != nil && isLineError(err):
 			got = bad
 		case err != nil:
 			t.Errorf("%s: %v", c.line, err)
@@ -182,14 +182,14 @@ func TestKeysOfLines(t *testing.T) {
 }
 
 // What consume -o json writes is read as the same record, to the byte and nanosecond.
-func TestRecordsComeBack(t *testing.T) {
+func TestJSONRecordsRoundTrip(t *testing.T) {
 	in := &input{format: "json"}
 	for _, r := range sampleRecords {
 		line, err := recordJSON("", &r)
 		if err != nil {
 			t.Fatal(err)
 		}
-		got, err := in.record(line)
+		got, err := in.parseLine(line)
 		if err != nil {
 			t.Fatalf("%s: %v", line, err)
 		}
@@ -205,15 +205,15 @@ func TestRecordsComeBack(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got := readLines(t, strings.NewReader(string(line)+"\n"), in.most(), false); got[0] != string(line) {
+	if got := readLines(t, strings.NewReader(string(line)+"\n"), in.maxLineBytes(), false); got[0] != string(line) {
 		t.Error("the largest record does not fit a line")
 	}
 	for _, line := range []string{`{`, `[]`, `1`, `{"valu":{}}`, `{"value":{"text":"a"}} x`, `{"value":{"json":1e400}}`, `{"value":"a"}`, `{"time":"1500-01-01T00:00:00Z"}`} {
-		if _, err := in.record([]byte(line)); err == nil || !ofLine(err) {
+		if _, err := in.parseLine([]byte(line)); err == nil || !isLineError(err) {
 			t.Errorf("%s: %v", line, err)
 		}
 	}
-	r, err := in.record([]byte(` {"value":{"json":{"b":1.0,"a":2}}} `))
+	r, err := in.parseLine([]byte(` {"value":{"json":{"b":1.0,"a":2}}} `))
 	if err != nil || string(r.Value) != `{"a":2,"b":1}` || r.Key != nil || r.Time.IsZero() {
 		t.Errorf("got %+v, %v", r, err)
 	}

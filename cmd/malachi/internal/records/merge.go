@@ -66,7 +66,7 @@ func (m *merger) spill(files []*os.File) error {
 	}
 	_ = os.Remove(f.Name()) // it goes with the process, however that ends; where an open file stays, close removes it
 	w := bufio.NewWriterSize(f, 1<<20)
-	err = merge(m.sources(files), func(t timed) error {
+	err = mergeSources(m.sources(files), func(t timed) error {
 		head := binary.LittleEndian.AppendUint64(nil, uint64(t.at))
 		if _, err := w.Write(binary.LittleEndian.AppendUint32(head, uint32(len(t.record)))); err != nil {
 			return err
@@ -88,7 +88,7 @@ func (m *merger) spill(files []*os.File) error {
 func (m *merger) writeTo(write func(record []byte) error) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if err := merge(m.sources(m.files), func(t timed) error { return write(t.record) }); err != nil {
+	if err := mergeSources(m.sources(m.files), func(t timed) error { return write(t.record) }); err != nil {
 		return err
 	}
 	m.close()
@@ -133,8 +133,8 @@ func (m *merger) sources(files []*os.File) (out []source) {
 	})
 }
 
-// merge writes what the sources have, the earliest first; of one time that of the first source.
-func merge(from []source, write func(timed) error) error {
+// mergeSources writes what the sources have, the earliest first; of one time that of the first source.
+func mergeSources(from []source, write func(timed) error) error {
 	heads := make([]timed, len(from))
 	pull := func(i int) (err error) {
 		if heads[i], err = from[i](); errors.Is(err, io.EOF) {

@@ -87,7 +87,7 @@ func newProduce(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return produce(cmd, std, args[0], f, in)
+		return runProduce(cmd, std, args[0], f, in)
 	}
 	return cmd
 }
@@ -127,14 +127,14 @@ func (f *produceFlags) input(cmd *cobra.Command) (*input, error) {
 	return &input{format: f.format.Value, keySep: sep, keyField: f.keyField, template: r}, nil
 }
 
-func produce(cmd *cobra.Command, std terminal.Streams, topic string, f produceFlags, in *input) error {
+func runProduce(cmd *cobra.Command, std terminal.Streams, topic string, f produceFlags, in *input) error {
 	ctx := cmd.Context()
 	if f.timeout <= 0 {
 		return exit.Usage("--timeout %v: want more than 0", f.timeout)
 	}
 	cfg := client.Config{Compression: f.compression, Linger: f.linger, DeliveryTimeout: f.timeout}
 	if !f.spread {
-		inOrder(&cfg)
+		preserveInputOrder(&cfg)
 	}
 	s, err := session.Open(cmd, cfg)
 	if err != nil {
@@ -150,68 +150,68 @@ func produce(cmd *cobra.Command, std terminal.Streams, topic string, f produceFl
 		defer func() { _ = file.Close() }() // it was only read
 		from = file
 	}
-	if err := s.Check(ctx, topic, f.timeout); mayPass(err) {
+	if err := s.Check(ctx, topic, f.timeout); isRetriableRefusal(err) {
 		terminal.Say(std.Err, "malachi: trying for up to %v: %s", f.timeout, exit.Message(err))
 	} else if err != nil {
 		return err
 	}
-	j := &job{session: s, topic: topic, input: in, lines: newLines(from, in.most(), f.raw), skip: f.onError.Value == "skip", tell: std.Err, typed: terminal.Is(from)}
+	j := &job{session: s, topic: topic, input: in, lines: newLines(from, in.maxLineBytes(), f.raw), skip: f.onError.Value == "skip", stderr: std.Err, interactive: terminal.Is(from)}
 	work, stop := context.WithCancelCause(ctx) // ends at the first failure or an interruption
 	defer stop(nil)
 	j.stop = stop
 	j.run(work, std)
-	return j.end(ctx, std)
+	return j.reportOutcome(ctx, std)
 }
 
-// mayPass reports whether a broker has refused a call for a reason that may pass. The client itself tries again then, and records need less of a cluster than its
+// isRetriableRefusal reports whether a broker has refused a call for a reason that may pass. The client itself tries again then, and records need less of a cluster than its
 // metadata does.
-func mayPass(err error) bool {
+func isRetriableRefusal(err error) bool {
 	e, ok := errors.AsType[*client.Error](err)
 	return ok && e.Reason != v1.Reason_REASON_UNSPECIFIED && e.Temporary()
 }
 
-// inOrder makes a client write the records of each range in the order that it is given them, and those without a key to one.
-func inOrder(cfg *client.Config) { cfg.KeylessInOrder, cfg.Lanes = true, 1 }
+// preserveInputOrder makes a client write the records of each range in the order that it is given them, and those without a key to one.
+func preserveInputOrder(cfg *client.Config) { cfg.KeylessInOrder, cfg.Lanes = true, 1 }
 
 // job is one produce. Its reader goroutine may sit in a read that nothing ends (a terminal, a pipe); it is left there when the process
 // exits, and adds nothing once the work's context has ended.
 type job struct {
-	session *session.Session
-	topic   string
-	input   *input
-	lines   *lines
-	skip    bool // lines that can't be stored
-	warned  bool // of a line that is not UTF-8
-	tell    io.Writer
-	typed   bool                    // the input, by a person: progress would be written over it
-	stop    context.CancelCauseFunc // ends the reading
+	session     *session.Session
+	topic       string
+	input       *input
+	lines       *lines
+	skip        bool // lines that can't be stored
+	warned      bool // of a line that is not UTF-8
+	stderr      io.Writer
+	interactive bool                    // the input, by a person: progress would be written over it
+	stop        context.CancelCauseFunc // ends the reading
 
-	mu       sync.Mutex
-	taken    int // records that the client took
-	stored   int
-	unknown  int
-	skipped  int
-	leftOut  error // of the first line that was skipped
-	failures int
-	first    error // with its line
-	atEnd    bool  // all input was taken
+	mu           sync.Mutex
+	taken        int // records that the client took
+	stored       int
+	unknown      int
+	skipped      int
+	firstSkipped error // of the first line that was skipped
+	failures     int
+	first        error // with its line
+	atEnd        bool  // all input was taken
 }
 
 // run reads and sends until the input ends, something fails, or the caller is interrupted, and waits for what is under way.
 func (j *job) run(ctx context.Context, std terminal.Streams) {
-	if !j.typed {
+	if !j.interactive {
 		defer terminal.ShowProgress(std.Err, j.progress)()
 	}
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		j.pump(ctx)
+		j.sendLines(ctx)
 	}()
 	select {
 	case <-done:
 	case <-ctx.Done():
 	}
-	closing, end := outlive(ctx)
+	closing, end := withStopGrace(ctx)
 	defer end()
 	_ = j.session.Close(closing) // every record's own result says more
 }
@@ -222,8 +222,8 @@ func (j *job) progress() string {
 	return fmt.Sprintf("%d stored, %d under way", j.stored, j.taken-j.stored)
 }
 
-// outlive gives what is under way the time to end: after an interruption, which may also come later, stopGrace.
-func outlive(ctx context.Context) (context.Context, func()) {
+// withStopGrace gives what is under way the time to end: after an interruption, which may also come later, stopGrace.
+func withStopGrace(ctx context.Context) (context.Context, func()) {
 	closing, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	stop := context.AfterFunc(ctx, func() {
 		if errors.Is(context.Cause(ctx), context.Canceled) {
@@ -236,8 +236,8 @@ func outlive(ctx context.Context) (context.Context, func()) {
 	}
 }
 
-// pump gives line after line to the client, which blocks while its buffer is full.
-func (j *job) pump(ctx context.Context) {
+// sendLines gives line after line to the client, which blocks while its buffer is full.
+func (j *job) sendLines(ctx context.Context) {
 	for {
 		line, err := j.lines.next()
 		if ctx.Err() != nil {
@@ -251,7 +251,7 @@ func (j *job) pump(ctx context.Context) {
 		}
 		var r client.Record
 		if err == nil {
-			r, err = j.input.record(line)
+			r, err = j.input.parseLine(line)
 		}
 		if err == nil {
 			j.warnOfEncoding(line)
@@ -261,8 +261,8 @@ func (j *job) pump(ctx context.Context) {
 		case err == nil || errors.Is(err, errBlank):
 		case ctx.Err() != nil:
 			return
-		case j.skip && ofLine(err):
-			j.leaveOut(err)
+		case j.skip && isLineError(err):
+			j.skipLine(err)
 		default:
 			j.fail(j.lines.n, err)
 			return
@@ -276,11 +276,11 @@ func (j *job) warnOfEncoding(line []byte) {
 		return
 	}
 	j.warned = true
-	terminal.Say(j.tell, "malachi: warning: line %d is stored as bytes, not as text, because %s", j.lines.n, notUTF8)
+	terminal.Say(j.stderr, "malachi: warning: line %d is stored as bytes, not as text, because %s", j.lines.n, notUTF8)
 }
 
-// ofLine reports whether an error is a fault of one line, so that the next may be stored.
-func ofLine(err error) bool {
+// isLineError reports whether an error is a fault of one line, so that the next may be stored.
+func isLineError(err error) bool {
 	if _, call := errors.AsType[*client.Error](err); call {
 		return false
 	}
@@ -291,25 +291,25 @@ func ofLine(err error) bool {
 	return unread || errors.Is(err, storage.ErrTooLarge) || errors.Is(err, storage.ErrInvalid)
 }
 
-// toldLines is how many lines are told that were left out; the others are only counted.
-const toldLines = 10
+// maxReportedLines is how many lines are told that were left out; the others are only counted.
+const maxReportedLines = 10
 
-func (j *job) leaveOut(err error) {
+func (j *job) skipLine(err error) {
 	j.mu.Lock()
 	if j.skipped == 0 {
-		j.leftOut = fmt.Errorf("line %d: %w", j.lines.n, err)
+		j.firstSkipped = fmt.Errorf("line %d: %w", j.lines.n, err)
 	}
 	j.skipped++
 	n := j.skipped
 	j.mu.Unlock()
-	if n <= toldLines && !j.typed && terminal.Is(j.tell) {
-		fmt.Fprint(j.tell, terminal.ClearLine) // of the progress
+	if n <= maxReportedLines && !j.interactive && terminal.Is(j.stderr) {
+		fmt.Fprint(j.stderr, terminal.ClearLine) // of the progress
 	}
-	if n <= toldLines {
-		terminal.Say(j.tell, "malachi: left out line %d: %s", j.lines.n, exit.Message(err))
+	if n <= maxReportedLines {
+		terminal.Say(j.stderr, "malachi: left out line %d: %s", j.lines.n, exit.Message(err))
 	}
-	if n == toldLines {
-		terminal.Say(j.tell, "malachi: lines left out from here on are only counted")
+	if n == maxReportedLines {
+		terminal.Say(j.stderr, "malachi: lines left out from here on are only counted")
 	}
 }
 
@@ -318,7 +318,7 @@ func (j *job) send(ctx context.Context, r client.Record) error {
 	j.taken++
 	j.mu.Unlock()
 	n := j.lines.n
-	err := j.session.ProduceAsync(ctx, j.topic, r, func(res client.Result) { j.result(n, res) })
+	err := j.session.ProduceAsync(ctx, j.topic, r, func(res client.Result) { j.recordResult(n, res) })
 	if err != nil {
 		j.mu.Lock()
 		j.taken--
@@ -327,8 +327,8 @@ func (j *job) send(ctx context.Context, r client.Record) error {
 	return err
 }
 
-// result is called by the client's lanes.
-func (j *job) result(line int, r client.Result) {
+// recordResult is called by the client's lanes.
+func (j *job) recordResult(line int, r client.Result) {
 	if r.Err != nil {
 		j.fail(line, r.Err)
 		return
@@ -354,8 +354,8 @@ func (j *job) fail(line int, err error) {
 // errStopped ends the reading after a failure.
 var errStopped = errors.New("stopped by a failure")
 
-// end tells what was stored.
-func (j *job) end(ctx context.Context, std terminal.Streams) error {
+// reportOutcome tells what was stored.
+func (j *job) reportOutcome(ctx context.Context, std terminal.Streams) error {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	text := "stored " + terminal.Count(j.stored, "record")
@@ -367,7 +367,7 @@ func (j *job) end(ctx context.Context, std terminal.Streams) error {
 		case j.skipped > 0 && j.stored > 0:
 			return fmt.Errorf("%s: %w", text, exit.ErrPartly)
 		case j.skipped > 0:
-			return fmt.Errorf("%s: %w", text, j.leftOut)
+			return fmt.Errorf("%s: %w", text, j.firstSkipped)
 		}
 		terminal.Say(std.Err, "%s", text)
 		return nil
@@ -382,11 +382,11 @@ func (j *job) end(ctx context.Context, std terminal.Streams) error {
 	if cause == nil || ctx.Err() != nil {
 		cause = exit.ErrInterrupted
 	}
-	return ended(j.stored, text, cause)
+	return incompleteError(j.stored, text, cause)
 }
 
-// ended is the error of a command that has stored n records before its work ended early: without any, nothing is partly done.
-func ended(n int, text string, cause error) error {
+// incompleteError is the error of a command that has stored n records before its work ended early: without any, nothing is partly done.
+func incompleteError(n int, text string, cause error) error {
 	if n > 0 {
 		return fmt.Errorf("%s: %w: %w", text, exit.ErrPartly, cause)
 	}

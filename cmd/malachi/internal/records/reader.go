@@ -15,8 +15,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// doubtPatience is how long a read goes on without an answer where the cluster's metadata gives none.
-const doubtPatience = 5 * time.Second
+// degradedReadTimeout is how long a read goes on without an answer where the cluster's metadata gives none.
+const degradedReadTimeout = 5 * time.Second
 
 // reader reads a topic and writes its records.
 type reader struct {
@@ -50,7 +50,7 @@ func openReading(cmd *cobra.Command, std terminal.Streams, topics []string) (*se
 			// The broker knows the topic, or says that it does not.
 			terminal.Say(std.Err, "malachi: reading what this broker knows: the newest records may be missing, as the cluster's metadata does not answer (%s)", e.Message)
 			s.Quit()
-			return session.Open(cmd, client.Config{DeliveryTimeout: doubtPatience})
+			return session.Open(cmd, client.Config{DeliveryTimeout: degradedReadTimeout})
 		}
 		if err != nil {
 			s.Quit()
@@ -66,7 +66,7 @@ func readTopics(ctx context.Context, topics []string, as reader, from *cursorFil
 	for _, topic := range topics {
 		r := as
 		r.topic = topic
-		r.config.From = from.start(topic, as.config.From)
+		r.config.From = from.startPosition(topic, as.config.From)
 		r.config.OnGap = func(g client.Gap) { terminal.Say(r.std.Err, "malachi: gap: %s", gapText(g)) }
 		var err error
 		if r.consumer, err = r.session.Consume(topic, r.config); err != nil {
@@ -76,7 +76,7 @@ func readTopics(ctx context.Context, topics []string, as reader, from *cursorFil
 	}
 	all, reading := errgroup.WithContext(ctx)
 	for _, r := range readers {
-		all.Go(func() error { return from.explain(r.topic, r.read(reading)) })
+		all.Go(func() error { return from.explainBadCursor(r.topic, r.read(reading)) })
 	}
 	return readers, all.Wait()
 }
@@ -91,20 +91,20 @@ func (r *reader) read(ctx context.Context) error {
 		some, cancel := context.WithCancelCause(ctx)
 		quiet := time.AfterFunc(time.Hour, func() { cancel(errQuiet) })
 		quiet.Stop()
-		err := r.readSome(some, quiet)
+		err := r.readUntilIdle(some, quiet)
 		quiet.Stop()
 		cancel(nil)
 		if !errors.Is(err, errQuiet) || ctx.Err() != nil {
 			return err
 		}
-		if err := r.save(); err != nil {
+		if err := r.saveCursor(); err != nil {
 			return err
 		}
 	}
 }
 
-// readSome is read until quiet ends ctx: it runs from the first record on that is not noted.
-func (r *reader) readSome(ctx context.Context, quiet *time.Timer) error {
+// readUntilIdle is read until quiet ends ctx: it runs from the first record on that is not noted.
+func (r *reader) readUntilIdle(ctx context.Context, quiet *time.Timer) error {
 	noted, since := true, time.Time{}
 	for next, err := range r.consumer.Records(ctx) {
 		if enough, err := r.writeItem(next, err); enough || err != nil {
@@ -116,7 +116,7 @@ func (r *reader) readSome(ctx context.Context, quiet *time.Timer) error {
 			noted, since = false, time.Now()
 			quiet.Reset(2 * saveEvery)
 		case time.Since(since) > saveEvery:
-			if err := r.save(); err != nil {
+			if err := r.saveCursor(); err != nil {
 				return err
 			}
 			noted = true
@@ -148,27 +148,27 @@ func (r *reader) writeItem(record client.Record, failure error) (enough bool, er
 	return r.n == r.count, nil
 }
 
-func (r *reader) save() error {
+func (r *reader) saveCursor() error {
 	if err := r.flush(); err != nil {
 		return err
 	}
 	return r.cursors.save(r.topic, r.consumer.Cursor())
 }
 
-// ofCall words an error of reading, unless it is one of this machine.
-func ofCall(ctx context.Context, s *session.Session, op string, err error) error {
+// explainReadError words an error of reading, unless it is one of this machine.
+func explainReadError(ctx context.Context, s *session.Session, op string, err error) error {
 	if _, call := errors.AsType[*client.Error](err); !call && ctx.Err() == nil {
 		return err
 	}
 	return exit.Failed(ctx, s.Server, op, err)
 }
 
-// tell says where to go on behind what was written.
-func (r *reader) tell(ctx context.Context, cursors *cursorFile, several bool, failure error) error {
+// reportCursor says where to go on behind what was written.
+func (r *reader) reportCursor(ctx context.Context, cursors *cursorFile, several bool, failure error) error {
 	if r.consumer.Cursor() == "" || r.n == 0 && failure != nil && ctx.Err() == nil {
 		return nil
 	}
-	at := plainCursor(ctx, r.session.Client, r.topic, r.consumer)
+	at := serverCursor(ctx, r.session.Client, r.topic, r.consumer)
 	of := ""
 	if several {
 		of = " of " + r.topic

@@ -34,12 +34,12 @@ func chooseBufferSize(w io.Writer, inGroup bool) int {
 
 func newRecordWriter(w io.Writer, bufferSize int) *recordWriter {
 	r := &recordWriter{w: bufio.NewWriterSize(w, bufferSize)}
-	r.timer = time.AfterFunc(time.Hour, func() { r.note(r.flushNow()) })
+	r.timer = time.AfterFunc(time.Hour, func() { r.recordError(r.flushNow()) })
 	r.timer.Stop()
 	return r
 }
 
-func (w *recordWriter) note(err error) {
+func (w *recordWriter) recordError(err error) {
 	if err != nil {
 		w.mu.Lock()
 		defer w.mu.Unlock()

@@ -6,7 +6,7 @@ import (
 )
 
 // A record that cannot be written is an error of the command, not a cursor beyond it.
-func TestRecordWriterTellsFailure(t *testing.T) {
+func TestRecordWriterReportsWriteErrors(t *testing.T) {
 	w := newRecordWriter(brokenWriter{}, 256<<10)
 	if err := w.write([]byte("x")); err != nil {
 		t.Fatal(err)

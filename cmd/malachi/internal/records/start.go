@@ -18,10 +18,10 @@ import (
 var cursorText = regexp.MustCompile(`^[A-Za-z0-9_~.,-]{20,}$`)
 
 // parseStart reads --from.
-func parseStart(s string, now time.Time) (client.Start, error) { return parsePlace("--from", s, now) }
+func parseStart(s string, now time.Time) (client.Start, error) { return parsePosition("--from", s, now) }
 
-// parsePlace reads a flag that names a place in a topic.
-func parsePlace(flag, s string, now time.Time) (client.Start, error) {
+// parsePosition reads a flag that names a place in a topic.
+func parsePosition(flag, s string, now time.Time) (client.Start, error) {
 	switch s {
 	case "earliest":
 		return client.Earliest(), nil
@@ -47,8 +47,8 @@ func parsePlace(flag, s string, now time.Time) (client.Start, error) {
 // parseTime reads a moment as people type it, in local time where no zone is given.
 func parseTime(s string, now time.Time) (time.Time, error) { return values.Time(s, now) }
 
-// tellTime says which moment a flag's value s was taken for. A value that names no time (a cursor, earliest) needs no word.
-func tellTime(w io.Writer, flag, s string, now time.Time) {
+// reportParsedTime says which moment a flag's value s was taken for. A value that names no time (a cursor, earliest) needs no word.
+func reportParsedTime(w io.Writer, flag, s string, now time.Time) {
 	t, err := parseTime(s, now)
 	if err != nil {
 		return

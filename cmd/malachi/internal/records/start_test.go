@@ -40,7 +40,7 @@ func TestParseStart(t *testing.T) {
 	}
 }
 
-func TestTellTime(t *testing.T) {
+func TestParsedTimeIsReported(t *testing.T) {
 	now := time.Date(2026, 2, 3, 4, 5, 6, 0, time.FixedZone("CET", 3600))
 	for in, want := range map[string]string{
 		"2026-01-31":           "malachi: --from 2026-01-31: taken as 2026-01-31T00:00:00+01:00 (local time); it counts when records arrived\n",
@@ -48,7 +48,7 @@ func TestTellTime(t *testing.T) {
 		"earliest":             "",
 	} {
 		var out bytes.Buffer
-		if tellTime(&out, "--from", in, now); out.String() != want {
+		if reportParsedTime(&out, "--from", in, now); out.String() != want {
 			t.Errorf("%s: %s", in, out.String())
 		}
 	}

@@ -182,8 +182,8 @@ func TestConfigurationFileIsBounded(t *testing.T) {
 	}
 }
 
-// TestConfigurationAsPeopleSaveIt: editors, systems and keyboards change nothing of what it says.
-func TestConfigurationAsPeopleSaveIt(t *testing.T) {
+// TestConfigurationToleratesEncodingsAndQuotes: editors, systems and keyboards change nothing of what it says.
+func TestConfigurationToleratesEncodingsAndQuotes(t *testing.T) {
 	t.Setenv("HOME", "/home/m")
 	const text = "data: /home/m/1.10\nvnodes: 10\nsegment_max_age: 2h\nbootstrap: true\nattributes: [zone=a, rack=7]\n"
 	want, err := loadConfig(write(t, text), nil)
@@ -217,7 +217,7 @@ func TestConfigurationAsPeopleSaveIt(t *testing.T) {
 	}
 }
 
-func TestCommaAtTheEnd(t *testing.T) {
+func TestListAcceptsTrailingComma(t *testing.T) {
 	cfg, err := loadConfig(write(t, "data: /a\nbootstrap: true\njoin: \" broker2:4042 ,Broker3:4042, \"\n"), nil)
 	if want := []string{"broker2:4042", "Broker3:4042"}; err != nil || !reflect.DeepEqual(cfg.Join, want) {
 		t.Errorf("%q, %v", cfg.Join, err)

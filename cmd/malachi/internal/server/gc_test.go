@@ -5,8 +5,8 @@ import (
 	"testing/fstest"
 )
 
-// TestMemoryLimit: a broker collects its garbage before the kernel kills it for that.
-func TestMemoryLimit(t *testing.T) {
+// TestMemoryLimitFollowsCgroup: a broker collects its garbage before the kernel kills it for that.
+func TestMemoryLimitFollowsCgroup(t *testing.T) {
 	for name, c := range map[string]struct {
 		files map[string]string
 		want  int64

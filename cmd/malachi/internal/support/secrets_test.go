@@ -5,8 +5,8 @@ import (
 	"testing"
 )
 
-// TestNoSecretLeaves: secrets as they stand in logs, settings and answers are taken out, and the words around them stay.
-func TestNoSecretLeaves(t *testing.T) {
+// TestSecretsAreRedacted: secrets as they stand in logs, settings and answers are taken out, and the words around them stay.
+func TestSecretsAreRedacted(t *testing.T) {
 	s := collectSecrets([]string{"AWS_SECRET_ACCESS_KEY=wJalrXUtnFEMI/K7MDENG", "GITHUB_TOKEN=ghp_planted", "HOME=/home/planted", "SHORT_KEY=on"})
 	for text, want := range map[string]string{
 		"signed with wJalrXUtnFEMI/K7MDENG, twice": "signed with [removed], twice",

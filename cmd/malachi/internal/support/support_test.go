@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// TestOneBrokerHangs: its parts are waited for side by side with those of the others, and the rest is there.
-func TestOneBrokerHangs(t *testing.T) {
+// TestHungBrokerDoesNotBlockBundle: its parts are waited for side by side with those of the others, and the rest is there.
+func TestHungBrokerDoesNotBlockBundle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, err := os.Create(filepath.Join(t.TempDir(), "out"))
 		if err != nil {
@@ -33,8 +33,8 @@ func TestOneBrokerHangs(t *testing.T) {
 	})
 }
 
-// TestEndOfLog: half a line is left out, as the name of a secret may be missing before it.
-func TestEndOfLog(t *testing.T) {
+// TestLogTailDropsPartialLine: half a line is left out, as the name of a secret may be missing before it.
+func TestLogTailDropsPartialLine(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "log")
 	if err := os.WriteFile(path, []byte("secret=planted\nall is well\n"), 0o600); err != nil {
 		t.Fatal(err)

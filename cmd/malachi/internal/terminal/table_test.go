@@ -6,7 +6,7 @@ import (
 )
 
 // Nothing that a terminal obeys reaches it, and what is JSON stays the same JSON.
-func TestVisible(t *testing.T) {
+func TestVisibleEscapesControlCharacters(t *testing.T) {
 	for in, want := range map[string]string{
 		"plain\täöü\n":          "plain\täöü\n",
 		"\x1b[2J\a\r\x7f":       `\u001b[2J\u0007\u000d\u007f`,

@@ -27,8 +27,8 @@ func sampled(t *testing.T, at time.Time, texts map[string]string) *sample {
 	return s
 }
 
-// TestRatesOfAllBrokers: what topics and groups do is summed up over brokers, and a broker that has started anew counts from there.
-func TestRatesOfAllBrokers(t *testing.T) {
+// TestRatesSumBrokersAndSurviveRestarts: what topics and groups do is summed up over brokers, and a broker that has started anew counts from there.
+func TestRatesSumBrokersAndSurviveRestarts(t *testing.T) {
 	began := time.Now()
 	before := sampled(t, began, map[string]string{
 		"a": "malachi_produce_records_total{outcome=\"ok\"} 100\nmalachi_topic_produce_records_total{topic=\"orders\"} 100\nmalachi_topic_produce_bytes_total{topic=\"orders\"} 0\n",
@@ -55,8 +55,8 @@ func TestRatesOfAllBrokers(t *testing.T) {
 	}
 }
 
-// TestOneHangs: a broker that does not answer holds up no other, and what the others do is taken over the time between their own answers.
-func TestOneHangs(t *testing.T) {
+// TestHungBrokerDoesNotSkewRates: a broker that does not answer holds up no other, and what the others do is taken over the time between their own answers.
+func TestHungBrokerDoesNotSkewRates(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		brokers := []*v1.Broker{{Id: "hangs", Alive: true}, {Id: "works", Alive: true}, {Id: "gone"}}
 		began := time.Now()
