@@ -65,7 +65,7 @@ func TestCompose(t *testing.T) {
 	}
 }
 
-// TestComposeScrapesEveryBroker: Prometheus asks every broker, and all files that are mounted are there.
+// All mounted files must exist too.
 func TestComposeScrapesEveryBroker(t *testing.T) {
 	p, err := load(t, key, "COMPOSE_PROFILES=minio,obs")
 	if err != nil {
@@ -118,7 +118,7 @@ func checkBroker(t *testing.T, malachi string, s types.ServiceConfig) {
 	}
 }
 
-// TestComposeNeedsAKey: without one it says what to do, and the example holds none.
+// Without a key, Compose explains how to set one. The example must not contain a key.
 func TestComposeNeedsAKey(t *testing.T) {
 	if _, err := load(t, "COMPOSE_PROFILES=minio"); err == nil || !strings.Contains(err.Error(), ".env.example") {
 		t.Errorf("%v", err)

@@ -112,7 +112,7 @@ func checkPod(t *testing.T, malachi string, o objects) {
 	}
 }
 
-// TestChartExamples: each renders to objects that Kubernetes knows, and to settings that the broker takes.
+// Each example renders valid Kubernetes objects and broker settings.
 func TestChartExamples(t *testing.T) {
 	examples, err := filepath.Glob("helm/examples/*.yaml")
 	if err != nil || len(examples) != 6 {
@@ -154,7 +154,7 @@ func TestChartExamples(t *testing.T) {
 	}
 }
 
-// TestChartVolume: a Raft volume can't be given to brokers that are there: Kubernetes refuses the StatefulSet. Their file, which it takes, must not name the volume then.
+// Kubernetes refuses to add a Raft volume to an existing StatefulSet but accepts the ConfigMap, so the ConfigMap must not refer to the volume.
 func TestChartVolume(t *testing.T) {
 	var files []string
 	for _, size := range []string{"", "1Gi"} {
@@ -176,7 +176,7 @@ func TestChartVolume(t *testing.T) {
 	}
 }
 
-// TestChartNetwork: brokers reach each other on every port, whoever else may: commands in their containers ask all operations ports.
+// Brokers must reach each other on every port, because CLI commands in their pods use the operations ports.
 func TestChartNetwork(t *testing.T) {
 	out, err := render(t, "--values", "helm/examples/cert-manager.yaml")
 	if err != nil {
@@ -200,7 +200,7 @@ func TestChartNetwork(t *testing.T) {
 	}
 }
 
-// TestChartEnvironment: what is no setting reaches the broker all the same.
+// Extra environment variables reach the broker.
 func TestChartEnvironment(t *testing.T) {
 	out, err := render(t, "--set", "config.insecure=true", "--set-json", `env={"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector:4318", "OTEL_METRIC_EXPORT_INTERVAL": 15000000}`)
 	if err != nil {
@@ -215,7 +215,7 @@ func TestChartEnvironment(t *testing.T) {
 	}
 }
 
-// TestChartWorksAsSubchart: another chart may have this one as a part, with a condition, which Helm hands on as a value.
+// Helm passes a subchart's condition as a value.
 func TestChartWorksAsSubchart(t *testing.T) {
 	if out, err := render(t, "--set", "config.insecure=true", "--set", "enabled=true"); err != nil {
 		t.Error(out)
@@ -234,7 +234,7 @@ var settings = []string{
 	  "producer_expiry": "9999d", "delete_grace": "9999d", "drain_grace": "999m", "log_level": "error", "insecure": true}`,
 }
 
-// TestChartSettings: the chart has every setting of the broker, and takes no value that the broker refuses.
+// The chart supports every broker setting, and accepts no value that the broker refuses.
 func TestChartSettings(t *testing.T) {
 	example, err := os.ReadFile("server.example.yaml")
 	if err != nil {
@@ -275,7 +275,7 @@ func TestChartSettings(t *testing.T) {
 	}
 }
 
-// TestChartRejectsInvalidValues: what can't work is told in one line, which names the value and, where that is not plain, what mends it.
+// Each error is one line that names the value.
 func TestChartRejectsInvalidValues(t *testing.T) {
 	for want, args := range map[string][]string{
 		"at '': additional properties 'replica' not allowed":           {"replica=3"},

@@ -11,7 +11,6 @@ import (
 	"testing"
 )
 
-// TestUnitDoesNotRestartAfterPermanentErrors: what only a person can mend is not tried again every two seconds.
 func TestUnitDoesNotRestartAfterPermanentErrors(t *testing.T) {
 	unit, err := os.ReadFile("systemd/malachi.service")
 	if err != nil {

@@ -88,7 +88,6 @@ func TestBenchRejectsInvalidFlags(t *testing.T) {
 	}
 }
 
-// TestBenchLeavesNoOrphanedBroker: nobody would stop it.
 func TestBenchLeavesNoOrphanedBroker(t *testing.T) {
 	dir := t.TempDir()
 	bench := exec.CommandContext(t.Context(), "malachi", "bench", "--dir", dir, "--no-floor", "--duration", "10m")

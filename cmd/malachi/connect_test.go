@@ -30,7 +30,7 @@ func refusing(metadata map[string]string, text string) http.Handler {
 	}})
 }
 
-// A command that comes while the broker starts waits for it; one that would wait for ever does not begin to.
+// Commands wait for a starting broker, but not for one that needs an operator.
 func TestCommandsWaitForABrokerThatStarts(t *testing.T) {
 	for name, c := range map[string]struct {
 		first  http.Handler
@@ -83,7 +83,6 @@ func (l *leaving) GetClusterStatus(context.Context, *v1.GetClusterStatusRequest)
 	return resp, nil
 }
 
-// A decommission that is waited for ends with the broker, and not before; nor does it wait for what will not come.
 func TestDecommissionWaitsUntilRemovedOrCancelled(t *testing.T) {
 	for name, c := range map[string]struct {
 		states []string

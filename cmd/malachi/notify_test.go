@@ -12,7 +12,6 @@ import (
 	"time"
 )
 
-// TestSystemdIsNotifiedOfReadinessAndShutdown: a unit with Type=notify has started when the broker serves, and knows that it drains.
 func TestSystemdIsNotifiedOfReadinessAndShutdown(t *testing.T) {
 	program, err := exec.LookPath("malachi") // put there by testscript.Main
 	if err != nil {

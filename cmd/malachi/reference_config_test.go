@@ -11,7 +11,7 @@ import (
 
 // configurationPage generates the settings reference from the example configuration, which has an
 // introduction and then one commented key per paragraph. A test in package server checks that the
-// example has every key and the real defaults.
+// example has every key.
 func configurationPage(t *testing.T) string {
 	example, err := os.ReadFile("../../deploy/server.example.yaml")
 	if err != nil {

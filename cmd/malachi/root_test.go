@@ -10,7 +10,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 )
 
-// Whatever fails, a person reads one line.
 func TestErrorsAreOneLine(t *testing.T) {
 	var errOut bytes.Buffer
 	for _, args := range [][]string{{"nope"}, {"topic", "x"}, {"produce", "--nope"}, {"dev", "--api", "x", "--ops", "y", "--data", "z"}, {"topic", "create"}} {

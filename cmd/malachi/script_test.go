@@ -221,7 +221,7 @@ func hashTree(t *testing.T, folder string) string {
 	return fmt.Sprintf("%x", h.Sum(nil))
 }
 
-// A folder of a newer format is refused with 78 by every command that opens one, and not a byte of it changes.
+// Every command that opens the directory exits with 78.
 func TestNewerDataDirIsRefusedUnchanged(t *testing.T) {
 	folder := t.TempDir()
 	s, err := clienttest.Open(folder, slog.New(slog.DiscardHandler))
@@ -252,7 +252,7 @@ func TestNewerDataDirIsRefusedUnchanged(t *testing.T) {
 	}
 }
 
-// The commands that dev prints work when pasted, wherever the program and the data lie.
+// The commands that dev prints work when pasted, for any binary and data path.
 func TestPrintedCommandsWork(t *testing.T) {
 	if _, err := exec.LookPath("curl"); err != nil {
 		t.Skip("no curl on this machine")

@@ -110,7 +110,6 @@ func (s *screen) ended(t *testing.T, code <-chan int) int {
 	}
 }
 
-// An interruption ends a question: nobody has to answer it.
 func TestInterruptCancelsPrompt(t *testing.T) {
 	server := clienttest.Start(t).URL()
 	quiet := terminal.Streams{In: strings.NewReader(""), Out: io.Discard, Err: io.Discard}
@@ -133,7 +132,7 @@ func TestInterruptCancelsPrompt(t *testing.T) {
 	}
 }
 
-// Nothing is written over what is typed into a produce, and its end need not be typed again.
+// Progress would overwrite the input. One EOF must also be enough to end it.
 func TestInteractiveProduceShowsNoProgress(t *testing.T) {
 	server := clienttest.Start(t).URL()
 	quiet := terminal.Streams{In: strings.NewReader(""), Out: io.Discard, Err: io.Discard}

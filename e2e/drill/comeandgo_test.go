@@ -147,7 +147,7 @@ func TestLostMajority(t *testing.T) {
 	if err != nil {
 		t.Fatalf("recover: %v\n%s", err, out)
 	}
-	for _, word := range append(slices.Collect(maps.Values(gone)), "given up: "+lost[0].id, "given up: "+lost[1].id) {
+	for _, word := range append(slices.Collect(maps.Values(gone)), "declared lost: "+lost[0].id, "declared lost: "+lost[1].id) {
 		if !strings.Contains(string(out), word) {
 			t.Errorf("the recovery does not name %q:\n%s", word, out)
 		}

@@ -87,7 +87,7 @@ func TestCommandsOutliveTheirBroker(t *testing.T) {
 	if err := consume.Wait(); err != nil {
 		t.Errorf("consume: %v", err)
 	}
-	if s := said.String(); !strings.Contains(s, "stored 200 records") || !strings.Contains(s, given.ports[0]+" does not answer, going on with http") {
+	if s := said.String(); !strings.Contains(s, "stored 200 records") || !strings.Contains(s, given.ports[0]+" is not responding, continuing with http") {
 		t.Errorf("the commands said:\n%s", s)
 	}
 }

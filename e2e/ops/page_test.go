@@ -49,14 +49,14 @@ var procedures = []struct {
 }{
 	{"Bootstrap a cluster", []string{`stored 1 record`, `(?m)^root +\w+ +\w+,\w+,\w+ `}},
 	{"Add a broker", []string{`(?m)^\w+ +1 +active +yes .*:4440 `}},
-	{"Replace a broker", []string{`has left the cluster`, `was removed from its cluster, as ordered: it has ended`}},
+	{"Replace a broker", []string{`has left the cluster`, `was decommissioned and has stopped`}},
 	{"Move a broker to another machine", []string{`(?m)^\w+ +2 +active +yes .*:4540 `}},
 	{"Rolling restart", []string{`(ok\n){4}`}},
 	{"Restart after a long outage", nil},
-	{"Lost disk", []string{` gone for `, `(?m)^\w+ +\d+ +decommissioning +gone for `}},
+	{"Lost disk", []string{` down for `, `(?m)^\w+ +\d+ +decommissioning +down for `}},
 	{"Remove brokers", []string{`has left the cluster`}},
 	{"Scale a topic", nil},
-	{"Lost quorum", []string{`exit code 6`, `none answers this broker`, `(given up: .*\n.*){2}`, `(?m)^recovered`, `(?m)^third`}},
+	{"Lost quorum", []string{`exit code 6`, `none answers this broker`, `(declared lost: .*\n.*){2}`, `(?m)^recovered`, `(?m)^third`}},
 	{"Shrink to one broker", []string{`(?m)^root +\S+ +\w+ +- `}},
 }
 

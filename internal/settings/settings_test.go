@@ -8,7 +8,6 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// TestSurroundingSpacesAreIgnored: blanks around a word change nothing.
 func TestSurroundingSpacesAreIgnored(t *testing.T) {
 	for _, f := range All {
 		taken := 0

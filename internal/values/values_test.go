@@ -96,7 +96,6 @@ func TestTime(t *testing.T) {
 	}
 }
 
-// TestServerErrorsOmitPasswords: what is wrong with an address is told without the password in it.
 func TestServerErrorsOmitPasswords(t *testing.T) {
 	for s, want := range map[string]string{
 		",":                        `",": want http://host:port, https://host:port or host:port`,

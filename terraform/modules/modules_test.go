@@ -18,7 +18,7 @@ import (
 
 const program = "terraform-provider-aws_v6.0.0"
 
-// TestMain: under the name of the AWS provider this program is what stands in for it.
+// TestMain acts as a stub AWS provider if the binary is run under that name.
 func TestMain(m *testing.M) {
 	if filepath.Base(os.Args[0]) == program {
 		options := providerserver.ServeOpts{Address: "registry.terraform.io/hashicorp/aws", ProtocolVersion: 6}
@@ -31,7 +31,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// TestAWS formats, validates and tests each module with mocks. What AWS itself would say of a plan is not tried.
+// TestAWS formats, validates and tests each module with mocks. It does not contact AWS.
 func TestAWS(t *testing.T) {
 	if testing.Short() {
 		t.Skip("it starts terraform many times")
@@ -131,7 +131,7 @@ func programs(t *testing.T) string {
 	return bin
 }
 
-// TestBoot runs what machines of the example run at their first start, and the look for a disk once more, as after a restart that finds the disks in another order.
+// TestBoot runs the instance's boot script, then repeats the disk setup with the devices reordered.
 func TestBoot(t *testing.T) {
 	root := t.TempDir()
 	boot, err := os.ReadFile("aws/brokers/boot.sh")

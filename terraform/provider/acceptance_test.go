@@ -22,7 +22,6 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 )
 
-// TestDocumentedExampleApplies: the example of docs/terraform.md works as it stands, but for the address of the broker.
 func TestDocumentedExampleApplies(t *testing.T) {
 	w, _ := start(t)
 	w.ownProcess()
@@ -39,7 +38,6 @@ func TestDocumentedExampleApplies(t *testing.T) {
 	w.plan(nothing)
 }
 
-// TestTopicUpdatesInPlaceAndDetectsDrift: what is configured is there, every attribute changes in place, and what is done beside Terraform shows.
 func TestTopicUpdatesInPlaceAndDetectsDrift(t *testing.T) {
 	w, c := start(t)
 	w.apply(`
@@ -95,7 +93,7 @@ resource "malachi_topic" "orders" {
 	w.wants(w.terraform(0, "destroy", "-no-color", "-auto-approve"), "2 destroyed")
 }
 
-// TestPolicySettingsUpdateInPlace: every setting is created, changed and taken away in place, as the API has it. The same in other words is no change.
+// Equivalent spellings of a value must not cause a diff.
 func TestPolicySettingsUpdateInPlace(t *testing.T) {
 	w, c := start(t)
 	values := map[string][2]string{
@@ -154,7 +152,6 @@ resource "malachi_storage_policy" "p" {
 	w.wants(w.plan(changes), "1 to add, 0 to change, 0 to destroy")
 }
 
-// TestPolicyInUseNeedsCreateBeforeDestroy: a policy that topics use can be renamed, and removed while they get another one. Else that is refused with how.
 func TestPolicyInUseNeedsCreateBeforeDestroy(t *testing.T) {
 	w, _ := start(t)
 	hcl := `
@@ -168,15 +165,14 @@ resource "malachi_topic" "orders" {
 }`
 	w.apply(fmt.Sprintf(hcl, "week", ""))
 	w.configure(fmt.Sprintf(hcl, "month", ""))
-	w.wants(w.terraform(failed, "apply", "-no-color", "-auto-approve"), "topics are bound to it: orders", "to rename it, set lifecycle { create_before_destroy = true }")
+	w.wants(w.terraform(failed, "apply", "-no-color", "-auto-approve"), "topics are bound to it: orders", "first apply lifecycle { create_before_destroy = true }")
 	const without = "resource \"malachi_topic\" \"orders\" {\n  name = \"orders\"\n}\n"
 	w.configure(without)
-	w.wants(w.terraform(failed, "apply", "-no-color", "-auto-approve"), "bind them to another policy, apply that, and remove this one after it")
+	w.wants(w.terraform(failed, "apply", "-no-color", "-auto-approve"), "bind them to another policy and apply that first")
 	w.wants(w.apply(fmt.Sprintf(hcl, "month", "lifecycle {\n    create_before_destroy = true\n  }")), "1 added, 1 changed, 1 destroyed")
 	w.wants(w.apply(without), "0 added, 1 changed, 1 destroyed")
 }
 
-// TestPlanWarnsOfDataLossAndHonorsProtection: a plan says what would be lost, and refuses to delete a topic that is protected.
 func TestPlanWarnsOfDataLossAndHonorsProtection(t *testing.T) {
 	w, c := start(t)
 	hcl := `
@@ -207,26 +203,26 @@ resource "malachi_topic" "orders" {
 	w.wants(w.plan(failed), protected)
 
 	w.configure(fmt.Sprintf(hcl, "retention_max_age = 0", "orders", `malachi_storage_policy.week.name`, true))
-	w.wants(w.plan(changes), "0 to add, 2 to change", `policy "week" deletes`) // which has not that retention yet
+	w.wants(w.plan(changes), "0 to add, 2 to change", `policy "week" immediately deletes`) // which has not that retention yet
 	w.apply(fmt.Sprintf(hcl, "", "orders", `"week"`, true))
 	w.configure(fmt.Sprintf(hcl, "retention_max_age = 0", "orders", `"week"`, true))
-	w.wants(w.plan(changes), `the change of policy "week" deletes`, "of records at once: there is no way back", "Topics: orders (")
+	w.wants(w.plan(changes), `the change of policy "week" immediately deletes`, "of records; this cannot be undone", "Topics: orders (")
 	keepNothing := "nothing"
 	if _, err := c.Admin().CreatePolicy(t.Context(), &v1.CreatePolicyRequest{Name: keepNothing, Settings: &v1.PolicySettings{RetentionMaxBytes: &v1.MaxBytes{Bound: &v1.MaxBytes_Max{}}}}); err != nil {
 		t.Fatal(err)
 	}
 	w.configure(fmt.Sprintf(hcl, "", "orders", `"nothing"`, true))
-	w.wants(w.plan(changes), `policy "nothing" deletes`)
+	w.wants(w.plan(changes), `policy "nothing" immediately deletes`)
 	w.configure(fmt.Sprintf(hcl, "", "orders", `terraform_data.p.output`, true) + "\nresource \"terraform_data\" \"p\" {\n  input = \"nothing\"\n}\n")
-	w.wants(w.plan(changes), "the policy of topic orders is known after the apply: what it deletes is left out")
+	w.wants(w.plan(changes), "the policy of topic orders is known after the apply: data loss was not checked")
 
 	w.apply(fmt.Sprintf(hcl, "", "orders", "malachi_storage_policy.week.name", false))
-	w.wants(w.terraform(0, "plan", "-no-color", "-destroy"), "topic orders with 3 records is deleted: there is no way back")
+	w.wants(w.terraform(0, "plan", "-no-color", "-destroy"), "topic orders with 3 records will be deleted; this cannot be undone")
 	w.wants(w.terraform(0, "apply", "-no-color", "-auto-approve", "-replace=malachi_topic.orders"), "1 added, 0 changed, 1 destroyed")
 	w.wants(w.terraform(0, "destroy", "-no-color", "-auto-approve"), "2 destroyed")
 }
 
-// TestReplaceWorksWithoutRefresh: what the state has can be replaced without a look at the broker before. After a provisioner that failed, the way out is told.
+// A tainted, protected topic gets the advice to untaint it.
 func TestReplaceWorksWithoutRefresh(t *testing.T) {
 	w, _ := start(t)
 	hcl := `
@@ -256,12 +252,11 @@ resource "malachi_topic" "b" {
   }
 }`)
 	w.terraform(failed, "apply", "-no-color", "-auto-approve")
-	w.wants(w.plan(failed), "topic b is protected", "if Terraform calls it tainted, run terraform untaint instead")
+	w.wants(w.plan(failed), "topic b is protected", "if it is tainted, run terraform untaint instead")
 	w.terraform(0, "untaint", "malachi_topic.b")
 	w.plan(nothing)
 }
 
-// TestImportCausesNoChanges: what is there comes under Terraform as it is, and nothing of it changes by that.
 func TestImportCausesNoChanges(t *testing.T) {
 	w, c := start(t, "other")
 	hour, off, copies := durationpb.New(time.Hour), &v1.MaxBytes{Bound: &v1.MaxBytes_Off{Off: true}}, int32(1)
@@ -307,7 +302,7 @@ resource "malachi_group" "billing" {
   topic = "orders"
   group = "billing"
 }`)
-	w.wants(w.plan(failed), `name "orders": there is a topic of that name: import it`, `name "day": there is a policy of that name: import it`, "import it as orders/billing")
+	w.wants(w.plan(failed), `topic "orders" already exists: import it`, `policy "day" already exists: import it`, "import it as orders/billing")
 	w.configure(hcl)
 	for _, kind := range []string{"malachi_topic.orders", "malachi_storage_policy.day"} {
 		w.wants(w.terraform(failed, "import", "-no-color", kind, ""), `Error: import "": want a name`)
@@ -330,13 +325,12 @@ import {
   id = "orders/billing"
 }`)
 	w.configure("")
-	w.wants(w.terraform(0, "apply", "-no-color", "-auto-approve"), "4 destroyed", `policy "default" always exists: Terraform forgets it`)
+	w.wants(w.terraform(0, "apply", "-no-color", "-auto-approve"), "4 destroyed", `policy "default" always exists: it is removed from the state`)
 	if _, err := c.Admin().DescribePolicy(t.Context(), &v1.DescribePolicyRequest{}); err != nil {
 		t.Error(err)
 	}
 }
 
-// TestGroupIsCreatedResetAndRecreated: a group is made where it is to begin, moves when told to, and is made again when it is gone.
 func TestGroupIsCreatedResetAndRecreated(t *testing.T) {
 	w, c := start(t, "orders")
 	if err := c.Produce(t.Context(), "orders", client.Record{Value: []byte("x")}); err != nil {
@@ -351,7 +345,7 @@ func TestGroupIsCreatedResetAndRecreated(t *testing.T) {
 	}
 	w.apply(fmt.Sprintf(hcl, "latest"))
 	lag(0)
-	w.wants(w.apply(fmt.Sprintf(hcl, "earliest")), "group billing of topic orders is moved to earliest: 1 records are read from there on", "0 added, 1 changed")
+	w.wants(w.apply(fmt.Sprintf(hcl, "earliest")), "group billing of topic orders will be reset to earliest, with a lag of 1 records", "0 added, 1 changed")
 	lag(1)
 	if _, err := c.Groups().DeleteGroup(t.Context(), &v1.DeleteGroupRequest{Topic: "orders", Group: "billing"}); err != nil {
 		t.Fatal(err)
@@ -369,7 +363,6 @@ func TestGroupIsCreatedResetAndRecreated(t *testing.T) {
 	w.wants(w.terraform(0, "destroy", "-no-color", "-auto-approve"), "1 destroyed")
 }
 
-// TestPlanReportsInvalidAttributes: each fault of a configuration is told before anything is done, in a line that names the attribute, what it says, and what it should.
 func TestPlanReportsInvalidAttributes(t *testing.T) {
 	w, _ := start(t)
 	w.configure(`
@@ -394,9 +387,9 @@ resource "malachi_storage_policy" "a" {
   replication_factor = -1
 }`)
 	w.wants(w.plan(failed),
-		`Error: topic name "a b", character 2: a topic name has 1 to 249 characters`, `Error: labels: "x" is null: leave it out`, "Error: 3 ranges: want a power of two, 1 to 2048", "Error: the policy name is empty", `Error: group name "a/b", character 2`,
+		`Error: topic name "a b", character 2: a topic name has 1 to 249 characters`, `Error: labels: "x" is null: remove it`, "Error: 3 ranges: want a power of two, 1 to 2048", "Error: the policy name is empty", `Error: group name "a/b", character 2`,
 		`Error: start "yesteday": want a time`, `Error: retention_max_age "7": want a duration with its unit`, `Error: segment_max_bytes "1,5GB": want a size`,
-		`Error: replication_factor "-1": want a number from 0 on`)
+		`Error: replication_factor "-1": want a non-negative number`)
 	w.configure(`
 resource "malachi_topic" "a" {
   name   = "a"
@@ -417,7 +410,7 @@ resource "malachi_storage_policy" "b" {
 		"Error: ranges 512: want a power of two, 1 to 256", "Error: retention_max_age 7m0s: shorter than segment_max_age 1h0m0s", "Error: replication_factor 9: want 1 to 7",
 		"Error: min_domains 2: spread_by names no attribute", "the policy needs 2 active brokers")
 	w.configure("resource \"malachi_topic\" \"a\" {\n  name   = \"a\"\n  policy = \"nope\"\n}")
-	w.wants(w.plan(changes), `Warning: policy "nope" is not there yet: create it; if Terraform does, refer to it`)
+	w.wants(w.plan(changes), `Warning: policy "nope" does not exist yet: create it, or reference it`)
 	w.wants(w.terraform(failed, "apply", "-no-color", "-auto-approve"), "policy nope: policy not found: create it")
 	out := w.apply(`
 resource "terraform_data" "age" {
@@ -431,12 +424,11 @@ resource "malachi_topic" "a" {
   name   = "a"
   policy = malachi_storage_policy.week.name
 }`)
-	if strings.Contains(out, "not there yet") {
+	if strings.Contains(out, "does not exist yet") {
 		t.Errorf("a policy that is planned is missed:\n%s", out)
 	}
 }
 
-// TestPlanWithoutBrokerWarns: what only creates can be planned, with what that leaves out. All else names the server.
 func TestPlanWithoutBrokerWarns(t *testing.T) {
 	if testing.Short() {
 		t.Skip("it takes seconds")
@@ -456,15 +448,15 @@ resource "malachi_group" "billing" {
   topic = malachi_topic.orders.name
   group = "billing"
 }`)
-	none := "no broker answers at " + gone.URL
-	w.wants(w.plan(changes), "3 to add", "Warning: planned without a broker: "+none, "Left out: whether the names are free")
+	none := "no broker responds at " + gone.URL
+	w.wants(w.plan(changes), "3 to add", "Warning: planned without a broker: "+none, "data loss were not checked")
 	w.wants(w.terraform(failed, "apply", "-no-color", "-auto-approve"), "Error: "+none)
 	w.configure("data \"malachi_cluster\" \"c\" {}\n")
 	w.wants(w.plan(failed), "Error: "+none)
 	page := httptest.NewServer(http.HandlerFunc(func(out http.ResponseWriter, _ *http.Request) { out.Header().Set("Content-Type", "text/html") }))
 	defer page.Close()
 	w.configure("provider \"malachi\" {\n  server = \"" + page.URL + "\"\n}\ndata \"malachi_cluster\" \"c\" {}\n")
-	if out := w.plan(failed); !strings.Contains(out, "is there a Malachi broker at "+page.URL) || strings.Contains(out, "whether it was done") {
+	if out := w.plan(failed); !strings.Contains(out, "is there a Malachi broker at "+page.URL) || strings.Contains(out, "outcome is unknown") {
 		t.Errorf("of a page that is no broker:\n%s", out)
 	}
 	w.configure("provider \"malachi\" {\n  server = \"ftp://x\"\n  tls_ca = \"/nowhere.pem\"\n}\ndata \"malachi_cluster\" \"c\" {}\n")
@@ -494,7 +486,7 @@ func (older) DescribePolicy(_ context.Context, req *v1.DescribePolicyRequest) (*
 	return &v1.DescribePolicyResponse{Policy: &v1.Policy{Effective: &v1.PolicySettings{ReplicationFactor: &copies}}}, nil
 }
 
-// TestPlanRejectsFeaturesOfNewerBrokers: what it would pass over in silence is refused.
+// An old broker would silently ignore the unknown fields.
 func TestPlanRejectsFeaturesOfNewerBrokers(t *testing.T) {
 	web := httptest.NewServer(rpc.Handler(rpc.Services{Admin: older{}, Group: noGroups{}}, rpc.Deps{Logger: slog.New(slog.DiscardHandler)}))
 	defer web.Close()
@@ -509,13 +501,13 @@ resource "malachi_group" "billing" {
   topic = "orders"
   group = "billing"
 }`)
-	w.wants(w.plan(failed), `Error: max_ranges "4": the broker at `+web.URL+` does not know this setting, as it is older than the provider`,
-		"Error: list groups: the broker at "+web.URL+" does not have this call")
+	w.wants(w.plan(failed), `Error: max_ranges "4": the broker at `+web.URL+` is too old for this setting`,
+		"Error: list groups: the server at "+web.URL+" does not implement this call")
 
 	hcl := "resource \"malachi_topic\" \"orders\" {\n  name = \"orders\"\n  ranges = %d\n  deletion_protection = false\n}\n"
 	w.apply(fmt.Sprintf(hcl, 4) + "import {\n  to = malachi_topic.orders\n  id = \"orders\"\n}\n")
 	w.configure(fmt.Sprintf(hcl, 8))
-	w.wants(w.plan(failed), "Error: ranges 8: the broker at "+web.URL+" cannot change the ranges of a topic")
+	w.wants(w.plan(failed), "Error: ranges 8: the broker at "+web.URL+" is too old to resize a topic")
 }
 
 // lower is a broker of a cluster whose level was not raised after an upgrade.
@@ -537,21 +529,19 @@ func (empty) ListGroups(context.Context, *v1.ListGroupsRequest) (*v1.ListGroupsR
 	return &v1.ListGroupsResponse{}, nil
 }
 
-// TestPlanRequiresFeatureLevel: what the cluster has only after its level is raised is refused in the plan, with how to raise it.
 func TestPlanRequiresFeatureLevel(t *testing.T) {
 	web := httptest.NewServer(rpc.Handler(rpc.Services{Admin: lower{}, Group: empty{}}, rpc.Deps{Logger: slog.New(slog.DiscardHandler)}))
 	defer web.Close()
 	w := newWorkspace(t, web.URL)
 	hcl := "resource \"malachi_topic\" \"orders\" {\n  name = \"orders\"\n  ranges = %d\n  deletion_protection = false\n}\n"
 	w.apply(fmt.Sprintf(hcl, 4) + "import {\n  to = malachi_topic.orders\n  id = \"orders\"\n}\n")
-	const raise = "Error: this needs level 3, and the cluster is at level 1: once every broker runs a version that has it, raise the level with `malachi cluster level 3`"
+	const raise = "Error: this needs feature level 3, but the cluster is at level 1: upgrade all brokers, then run `malachi cluster level 3`"
 	w.configure(fmt.Sprintf(hcl, 8))
 	w.wants(w.plan(failed), raise)
 	w.configure(fmt.Sprintf(hcl, 4) + "resource \"malachi_group\" \"billing\" {\n  topic = \"orders\"\n  group = \"billing\"\n}\n")
 	w.wants(w.plan(failed), raise)
 }
 
-// TestDataSourcesMirrorAPI: data sources have what the API answers.
 func TestDataSourcesMirrorAPI(t *testing.T) {
 	w, _ := start(t, "orders", "other")
 	out := w.apply(`

@@ -21,7 +21,7 @@ import (
 	"github.com/malachilog/malachi/internal/settings"
 )
 
-var rewrite = flag.Bool("rewrite", false, "write docs/reference/terraform.md anew")
+var rewrite = flag.Bool("rewrite", false, "regenerate docs/reference/terraform.md")
 
 // described is an attribute of any kind of schema.
 type described interface {
@@ -31,11 +31,11 @@ type described interface {
 	IsOptional() bool
 }
 
-// TestReference: docs/reference/terraform.md says what the schemas do.
+// TestReference checks that docs/reference/terraform.md is up to date.
 func TestReference(t *testing.T) {
 	const path = "../../docs/reference/terraform.md"
 	var out strings.Builder
-	out.WriteString("# Terraform\n\nWhat the [provider](../terraform.md) takes and gives. Sizes, durations and times are texts as `malachi` takes them; `off` means no bound.\n")
+	out.WriteString("# Terraform provider\n\nAttributes of the [provider](../terraform.md). Sizes, durations and times are strings in the CLI's\n" + "syntax, and `off` means unlimited.\n")
 	ctx, p := context.Background(), malachi{}
 
 	var configuration provider.SchemaResponse
@@ -72,13 +72,13 @@ func TestReference(t *testing.T) {
 		return
 	}
 	if got, err := os.ReadFile(path); err != nil || string(got) != out.String() {
-		t.Errorf("%s is not of this provider (%v): go test ./terraform/provider -run TestReference -rewrite", path, err)
+		t.Errorf("%s is out of date (%v): go test ./terraform/provider -run TestReference -rewrite", path, err)
 	}
 }
 
 func section[A described](t *testing.T, out *strings.Builder, title, about string, attributes map[string]A) {
-	fmt.Fprintf(out, "\n## %s\n\n%s\n\n| attribute | type | | what it is |\n| --- | --- | --- | --- |\n", title, about)
-	kind := func(name string) int { // what must be given, what can be, and what is only told
+	fmt.Fprintf(out, "\n## %s\n\n%s\n\n| attribute | type | | description |\n| --- | --- | --- | --- |\n", title, about)
+	kind := func(name string) int { // required, optional, then computed
 		switch a := attributes[name]; {
 		case a.IsRequired():
 			return 0
@@ -87,13 +87,13 @@ func section[A described](t *testing.T, out *strings.Builder, title, about strin
 		}
 		return 2
 	}
-	place := func(name string) int { // settings explain each other in their order
+	place := func(name string) int { // policy settings keep their display order
 		return slices.IndexFunc(settings.All, func(f settings.Setting) bool { return f.Name == name })
 	}
 	for _, name := range slices.SortedFunc(maps.Keys(attributes), func(a, b string) int { return cmp.Or(kind(a)-kind(b), place(a)-place(b), strings.Compare(a, b)) }) {
 		a := attributes[name]
 		if a.GetDescription() == "" {
-			t.Errorf("%s: nothing says what %s is", title, name)
+			t.Errorf("%s: %s has no description", title, name)
 		}
 		fmt.Fprintf(out, "| `%s` | %s | %s | %s |\n", name, typeText(a.GetType()), []string{"required", "optional", "read only"}[kind(name)], a.GetDescription())
 	}
@@ -120,7 +120,6 @@ func typeText(t attr.Type) string {
 	return "string"
 }
 
-// TestDataSourcesExposeEveryField: a field that the API adds to what a data source shows is to be shown, too.
 func TestDataSourcesExposeEveryField(t *testing.T) {
 	for _, l := range lists {
 		fields := l.of.ProtoReflect().Descriptor().Fields()

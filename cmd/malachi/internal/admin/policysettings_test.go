@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 )
 
-// TestPolicyFlagsRoundTrip: every setting has a flag, and what a table shows can be typed in again. Unset, off and zero are three words.
+// Every setting has a flag, and unset, off and zero stay distinct.
 func TestPolicyFlagsRoundTrip(t *testing.T) {
 	inv.Covers(t, "INV-O1")
 	words := map[string][]string{
@@ -51,7 +51,6 @@ func TestPolicyFlagsRoundTrip(t *testing.T) {
 	}
 }
 
-// TestOnlyZeroRetentionKeepsNothing: off and what is not set keep everything, 0 nothing.
 func TestOnlyZeroRetentionKeepsNothing(t *testing.T) {
 	for args, want := range map[string]bool{
 		"": false, "--retention-max-age=off": false, "--retention-max-age=7d": false, "--retention-max-age=0": true, "--retention-max-bytes=off": false,

@@ -14,7 +14,6 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// TestRestoreConflictAdviceDependsOnRename: who has named the topic anew is not told to do so.
 func TestRestoreConflictAdviceDependsOnRename(t *testing.T) {
 	taken := exit.Explain("http://a:1", &client.Error{Code: connect.CodeAlreadyExists, Reason: v1.Reason_TOPIC_EXISTS})
 	if why := explainRestoreError(taken, ""); !strings.Contains(why, "--topic and --as") {
@@ -25,7 +24,7 @@ func TestRestoreConflictAdviceDependsOnRename(t *testing.T) {
 	}
 }
 
-// TestDeletedIsNotRestored: whoever asks for one topic is told that it does not come back. Among all, those that were deleted are no fault.
+// A deleted topic is an error only if --topic names it.
 func TestDeletedIsNotRestored(t *testing.T) {
 	plan := &v1.PlanRestoreResponse{Topics: []*v1.RestorableTopic{{Name: "logs", Deleted: true, NotRestorable: "topic logs was deleted"}}}
 	for topic, want := range map[string]int{"logs": 1, "": 0} {
@@ -35,7 +34,6 @@ func TestDeletedIsNotRestored(t *testing.T) {
 	}
 }
 
-// TestFlushFailsOnlyWithoutProgress: a flush goes on for as long as less is left each time, and ends once that has stood still for half an hour, whatever else the answers say.
 func TestFlushFailsOnlyWithoutProgress(t *testing.T) {
 	at := time.Unix(1e9, 0)
 	p := progress{at: at}

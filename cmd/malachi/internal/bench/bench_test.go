@@ -127,7 +127,7 @@ func flip(r *client.Record) bool {
 	return true
 }
 
-// The negative control of whole runs: with one byte flipped, or one record dropped, in what is read, the run fails, and no rate is shown.
+// Negative control: one flipped byte or dropped record fails the run and suppresses its figures.
 func TestCorruptReadFailsTheRun(t *testing.T) {
 	inv.Covers(t, "INV-H1", "INV-H3")
 	broker := clienttest.Start(t)

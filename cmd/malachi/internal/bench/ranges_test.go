@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// TestLongestWrites: a write counts for every change that it has met, and only for those.
+// A write counts for exactly the changes that it overlaps.
 func TestLongestWrites(t *testing.T) {
 	began := time.Now()
 	of := func(from, to int) span {

@@ -54,7 +54,7 @@ func TestVerifierAcceptsIntactRecords(t *testing.T) {
 	}
 }
 
-// The negative control of the checker: whatever single thing is wrong, it says so.
+// Negative control: the verifier detects each single fault.
 func TestVerifierSeesEveryFault(t *testing.T) {
 	inv.Covers(t, "INV-H1")
 	const n = 12

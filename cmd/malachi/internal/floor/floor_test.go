@@ -10,7 +10,6 @@ import (
 	"time"
 )
 
-// What is measured depends on the machine; that it was measured, and that nothing is left behind, does not.
 func TestMeasureSetsAllFieldsAndCleansUp(t *testing.T) {
 	dir := t.TempDir()
 	f, err := Measure(t.Context(), dir, 0)
@@ -38,7 +37,7 @@ func TestMeasureEndsWithItsContext(t *testing.T) {
 	}
 }
 
-// The yardstick must not be made of what it measures.
+// The baseline must be independent of the code under test.
 func TestImportsNoMalachiPackage(t *testing.T) {
 	out, err := exec.CommandContext(t.Context(), "go", "list", "-deps", ".").Output()
 	if err != nil {

@@ -13,7 +13,6 @@ import (
 	"github.com/malachilog/malachi/tiering/doctor"
 )
 
-// TestFreeSpaceIsComparedWithReserve: what is free is compared with the reserve that the broker keeps.
 func TestFreeSpaceIsComparedWithReserve(t *testing.T) {
 	const gib = 1 << 30
 	for _, c := range []struct {
@@ -30,7 +29,7 @@ func TestFreeSpaceIsComparedWithReserve(t *testing.T) {
 	}
 }
 
-// TestUnreadableDataDirCausesNoPortFaults: who may not look whether a broker runs is not told to end what uses its ports.
+// The ports may belong to a broker that this user cannot detect.
 func TestUnreadableDataDirCausesNoPortFaults(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -48,7 +47,7 @@ func TestUnreadableDataDirCausesNoPortFaults(t *testing.T) {
 	}
 }
 
-// TestHungBrokerIsDetected: a process that hangs takes connections all the same, and does not answer.
+// A hung process accepts connections but never responds.
 func TestHungBrokerIsDetected(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -67,7 +66,7 @@ func TestHungBrokerIsDetected(t *testing.T) {
 		patience    time.Duration
 		ready, seed doctor.Level
 		text        string
-	}{{hangs, time.Millisecond, doctor.Fault, doctor.Warning, "nothing came"}, {answers, time.Minute, doctor.Warning, doctor.OK, "no leader"}} {
+	}{{hangs, time.Millisecond, doctor.Fault, doctor.Warning, "no response"}, {answers, time.Minute, doctor.Warning, doctor.OK, "no leader"}} {
 		m := machine{cfg: broker.Config{Ops: c.at, Join: []string{c.at}}, timeout: c.patience}
 		m.checkReadiness(t.Context())
 		m.checkSeeds(t.Context())

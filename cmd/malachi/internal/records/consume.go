@@ -27,7 +27,7 @@ type consumeFlags struct {
 	format, grep, key, cursorFile     string
 	merge                             flags.Choice
 	group, member                     string
-	fromGiven                         bool // --from was given
+	fromGiven                         bool
 	session, workTimeout              time.Duration
 }
 
@@ -38,45 +38,52 @@ func newConsume(std terminal.Streams) *cobra.Command {
 		ValidArgsFunction: completeTopics,
 		SuggestFor:        []string{"tail", "cat", "read", "get", "fetch", "subscribe", "sub", "follow", "watch", "export"},
 		Short:             "Read records",
-		Long: "Read records: those that are there, then new ones as they come, until Ctrl-C. --exit-at-end stops after the records that were there at\n" +
-			"the start, --until at a time, -n after N records of each topic.\n\n" +
-			"-o text writes each value and a newline. --format writes what it says: " + strings.Join(templateHelp[:], "\n") + "\n" +
-			"-o json writes one malachi.v1.Record a line; produce --input json and a produce call take it as it is.\n" +
-			"With several topics, each line also has the field \"topic\".\n\n" +
-			"On a terminal, control characters of records are shown as escapes; --raw writes them as they are. A pipe or a file always gets them.\n\n" +
-			"Records of one key come in order, those of different ranges are mixed. --merge sorts by time. It writes nothing before everything is\n" +
-			"read, and beyond " + fmt.Sprint(mergeMemory>>20) + " MiB it needs as much room in $TMPDIR as the records take.\n\n" +
-			"Readers with the same --group share the topic: each of its ranges has one reader at a time, and when one ends, the others go on where it was.\n" +
-			"A record counts as read once it is written out; after a crash the last ones come again.\n\n" +
-			"The last line on stderr gives the cursor to go on with, which every client of the API takes; --cursor-file stores it. Exit code 7:\n" +
-			"interrupted before -n records or the end; 8: data that does not verify was left out.",
+		Long: `Print the records of topics, and wait for new ones until Ctrl-C. Use
+--exit-at-end, --until or -n to stop earlier.
+
+-o text prints one value per line. -o json prints one malachi.v1.Record per
+line, which "produce --input json" and the API accept; with several topics it
+includes "topic". On a terminal, control characters are escaped. A --format
+template can contain:
+
+  ` + strings.Join(templateHelp[:], "\n  ") + `
+
+Records are ordered per key. --merge sorts across ranges and topics: it reads
+everything first, and spills to $TMPDIR above ` + fmt.Sprint(mergeMemory>>20) + ` MiB.
+
+Consumers with the same --group share the topic's ranges. Records are committed
+after they are printed, so a crash can repeat the last ones. Without a group,
+the last line on stderr has the cursor from which to resume.
+
+Exit code 7 means an interrupt before the requested end, and 8 that damaged
+batches were skipped.`,
 		Example: "  malachi consume orders --exit-at-end\n" +
 			"  malachi consume orders --from -15m -o json\n" +
 			"  malachi consume orders --from 2026-01-31T12:00:00Z -n 10\n" +
 			"  malachi consume orders payments --grep 'EUR$' --format '%t %T %k %v'\n" +
-			"  malachi consume orders --cursor-file orders.cursor --exit-at-end >> orders.txt\n" +
+			"  malachi consume orders --cursor-file orders.cursor --exit-at-end >> out.txt\n" +
 			"  malachi consume orders --group billing",
 		Args: flags.SomeArgs("topic"),
 	}
 	fl := cmd.Flags()
-	fl.StringVar(&f.from, "from", "earliest", "`PLACE` to begin: earliest, latest, a cursor, or the time when records arrived, such as 2026-01-31, 2026-01-31T12:00:00Z, yesterday or -15m")
-	fl.StringVar(&f.until, "until", "", "stop before the records that arrived at this `TIME` or later; a time in the future means now")
+	fl.StringVar(&f.from, "from", "earliest", "start `POSITION`: earliest, latest, a cursor, or an append time such as 2026-01-31T12:00:00Z, yesterday or -15m")
+	fl.StringVar(&f.until, "until", "", "stop before this append `TIME`; a future time means now")
 	fl.VarP(flags.Count(&f.count, 0), "count", "n", "stop after `N` records of each topic")
-	fl.BoolVar(&f.exitAtEnd, "exit-at-end", false, "stop after everything that was acknowledged before the start")
+	fl.BoolVar(&f.exitAtEnd, "exit-at-end", false, "stop at the current end of the topic")
 	fl.BoolVar(&f.follow, "follow", false, "wait for new records until Ctrl-C (the default without -n, --until and --exit-at-end)")
-	fl.BoolVar(&f.failOnGap, "fail-on-gap", false, "stop with an error where data was trimmed or lost, instead of telling it on stderr")
+	fl.BoolVar(&f.failOnGap, "fail-on-gap", false, "fail if records have expired or were lost, instead of warning")
 	fl.StringVar(&f.key, "key", "", "only records with this key")
 	fl.StringVar(&f.grep, "grep", "", "only records whose value matches this regular `EXPRESSION`")
-	fl.StringVar(&f.cursorFile, "cursor-file", "", "begin where the last run with this `FILE` ended, and store there where this one ends; --from is for topics that are not in it yet")
-	fl.StringVar(&f.group, "group", "", "read as a member of this consumer `GROUP`, which keeps its place in the cluster; --from is for a new one")
-	fl.StringVar(&f.member, "member", "", "`NAME` of this reader in its group; started again under it, it has its ranges back at once")
-	fl.Var(flags.Duration(&f.session, 0), "session", "after so long without a sign of this reader others in its group get its ranges; 0 means 30s")
+	fl.StringVar(&f.cursorFile, "cursor-file", "", "resume from, and save the position to, this `FILE`; a saved position overrides --from")
+	fl.StringVar(&f.group, "group", "", "join this consumer `GROUP`; --from applies only if it is new")
+	fl.StringVar(&f.member, "member", "", "static member `NAME`, to reclaim the same ranges immediately after a restart")
+	fl.Var(flags.Duration(&f.session, 0), "session", "session timeout of the group member (default: 30s)")
 	fl.Var(flags.Duration(&f.workTimeout, 0), "work-timeout",
 		"leave the group when the output blocks for this long, and rejoin when it drains; 0 means no limit")
-	fl.Var(&f.merge, "merge", "sort records by their time, or by their arrival; with --exit-at-end or --until")
-	fl.StringVar(&f.format, "format", "", "write each record like this `TEMPLATE`, such as '%t %k %v'")
-	fl.BoolVar(&f.raw, "raw", false, "write control characters to a terminal as they are")
-	out := flags.Output(cmd, "text is one value a line, json one record a line", "text", "json")
+	fl.Var(&f.merge, "merge", "sort by producer timestamp or by append time; needs --exit-at-end or --until")
+	fl.StringVar(&f.format, "format", "", "output `TEMPLATE`, such as '%t %k %v'")
+	fl.BoolVar(&f.raw, "raw", false, "do not escape control characters on a terminal")
+	out := flags.Output(cmd, "output format", "text", "json")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := f.validate(fl.Changed, out.Value); err != nil {
 			return err
@@ -106,32 +113,32 @@ func newConsume(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-// validate refuses flags that do not go together.
+// validate rejects conflicting flags.
 func (f *consumeFlags) validate(given func(flag string) bool, output string) error {
 	switch {
 	case given("count") && f.count < 1:
 		return exit.Usage("-n %d: want at least 1", f.count)
 	case f.follow && f.exitAtEnd:
-		return exit.Usage("--follow and --exit-at-end exclude each other")
+		return exit.Usage("--follow and --exit-at-end are mutually exclusive")
 	case f.follow && f.until != "":
-		return exit.Usage("--follow and --until exclude each other")
+		return exit.Usage("--follow and --until are mutually exclusive")
 	case f.merge.Value != "" && (!f.hasFixedEnd() || f.count > 0):
-		return exit.Usage("--merge sorts what there is: it wants --exit-at-end or --until, and no -n")
+		return exit.Usage("--merge needs --exit-at-end or --until, and cannot be used with -n")
 	case f.format != "" && output == "json":
-		return exit.Usage("--format and -o json exclude each other")
+		return exit.Usage("--format and -o json are mutually exclusive")
 	}
 	return f.checkGroup(given)
 }
 
-// completeTopics is session.CompleteTopic for each of several words.
+// completeTopics completes a topic name in any argument position.
 func completeTopics(cmd *cobra.Command, _ []string, word string) ([]cobra.Completion, cobra.ShellCompDirective) {
 	return session.CompleteTopic(cmd, nil, word)
 }
 
-// hasFixedEnd reports whether the reading has an end that does not depend on what it finds.
+// hasFixedEnd reports whether --exit-at-end or --until was given.
 func (f *consumeFlags) hasFixedEnd() bool { return f.exitAtEnd || f.until != "" }
 
-// buildFilter says which records are wanted; nil: all.
+// buildFilter returns the predicate for --key and --grep, or nil if there is none.
 func (f *consumeFlags) buildFilter(keyed bool) (func(*client.Record) bool, error) {
 	if !keyed && f.grep == "" {
 		return nil, nil
@@ -145,7 +152,7 @@ func (f *consumeFlags) buildFilter(keyed bool) (func(*client.Record) bool, error
 	}, nil
 }
 
-// recordFormat is how records are written to a terminal or elsewhere.
+// recordFormat returns the output formatter. The argument person says whether stdout is a terminal.
 func (f *consumeFlags) recordFormat(output string, person, severalTopics bool) (recordFormat, error) {
 	show := func(b []byte) []byte { return b }
 	if person && !f.raw {
@@ -195,7 +202,7 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 			}
 			return sorted.add(r.Time, line)
 		}
-		as.cursors = nil   // until all is written
+		as.cursors = nil   // save cursors only after the sorted output is written
 		if f.group != "" { // only written records may be committed
 			as.flush = func() error {
 				if err := sorted.writeTo(out.write); err != nil {
@@ -212,7 +219,7 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 		readers, err = readTopics(ctx, topics, as, cursors)
 	}
 	if errors.Is(err, syscall.EPIPE) || errors.Is(context.Cause(ctx), syscall.EPIPE) {
-		_, _ = os.Stdout.WriteString("\n") // ends it as any program whose pipe was closed
+		_, _ = os.Stdout.WriteString("\n") // die of SIGPIPE, as other programs do
 	}
 	if readers == nil {
 		return err
@@ -222,11 +229,11 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 			err = sorted.writeTo(out.write)
 		}
 		if err != nil {
-			readers = nil // nothing is behind their cursors
+			readers = nil // their cursors are past unwritten records
 		}
 	}
 	if werr := out.flush(); werr != nil {
-		return werr // what was not written must not be behind the cursor that is told
+		return werr // do not report a cursor past unwritten records
 	}
 	var n int64
 	damaged := 0
@@ -245,14 +252,14 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 	switch {
 	case errors.As(err, new(*writeError)):
 		return err
-	case ctx.Err() != nil && f.count == 0 && !f.hasFixedEnd(): // the way to end it
+	case ctx.Err() != nil && f.count == 0 && !f.hasFixedEnd(): // Ctrl-C is the normal way to stop following
 	case ctx.Err() != nil && err != nil:
 		return fmt.Errorf("read %s: %w: %w", terminal.Count(n, "record"), exit.ErrPartly, exit.ErrInterrupted)
 	case err != nil:
 		return explainReadError(ctx, s, "consume", err)
 	}
 	if damaged > 0 {
-		return fmt.Errorf("damaged batches were left out: %d: %w", damaged, exit.ErrCheck)
+		return fmt.Errorf("damaged batches were skipped: %d: %w", damaged, exit.ErrCheck)
 	}
 	return nil
 }

@@ -28,14 +28,18 @@ func newCopy(std terminal.Streams) *cobra.Command {
 		Use:               "copy FROM-TOPIC TO-TOPIC",
 		ValidArgsFunction: completeTopics,
 		SuggestFor:        []string{"cp", "mirror", "replicate", "move", "mv"},
-		Short:             "Copy records to another topic, also of another cluster",
-		Long: "Copy the records of a topic to another one that exists, with keys, headers and times. It stops after everything that was acknowledged\n" +
-			"before the start; --follow goes on with what comes.\n\n" +
-			"With --cursor-file, the same command goes on where it ended. If it was killed, what it copied since it last stored its cursor, about a\n" +
-			"second before, is copied again.\n\n" +
-			"The last line on stderr says how many were copied, and the cursor to go on with. Exit code 7: some were copied, but not all.",
-		Example: "  malachi copy orders orders-test\n" +
-			"  malachi copy orders orders --to-server https://other:4040 --cursor-file orders.cursor --follow",
+		Short:             "Copy records to another topic or cluster",
+		Long: `Copy records, with their keys, headers and timestamps, to an existing topic. The
+command stops at the current end of the source, unless --follow is given.
+
+With --cursor-file, the next run resumes where this one stopped. After a crash,
+about the last second of records is copied again.
+
+The last line on stderr has the count and the cursor. Exit code 7 means that
+only some records were copied.`,
+		Example: `  malachi copy orders orders-test
+  malachi copy orders orders --to-server https://other:4040 \
+    --cursor-file orders.cursor --follow`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) != 2 {
 				return exit.Usage("name two topics: malachi copy FROM-TOPIC TO-TOPIC")
@@ -44,15 +48,15 @@ func newCopy(std terminal.Streams) *cobra.Command {
 		},
 	}
 	fl := cmd.Flags()
-	fl.StringVar(&f.toServer, "to-server", "", "broker of the cluster to write to (default the one that is read from)")
-	fl.StringVar(&f.from, "from", "earliest", "`PLACE` to begin, as in consume")
-	fl.StringVar(&f.until, "until", "", "stop before the records that arrived at this `TIME` or later")
+	fl.StringVar(&f.toServer, "to-server", "", "broker of the destination cluster (default: the source cluster)")
+	fl.StringVar(&f.from, "from", "earliest", "start `POSITION`: earliest, latest, a cursor or an append time")
+	fl.StringVar(&f.until, "until", "", "stop before this append `TIME`")
 	fl.BoolVar(&f.follow, "follow", false, "wait for new records until Ctrl-C")
-	fl.StringVar(&f.cursorFile, "cursor-file", "", "begin where the last run with this `FILE` ended, and store there where this one ends")
-	fl.BoolVar(&f.spread, "spread", false, "write without an order: records without a key go to all ranges of the topic")
+	fl.StringVar(&f.cursorFile, "cursor-file", "", "resume from, and save the position to, this `FILE`")
+	fl.BoolVar(&f.spread, "spread", false, "spread keyless records over all ranges; keeps only per-key order")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if f.follow && f.until != "" {
-			return exit.Usage("--follow and --until exclude each other")
+			return exit.Usage("--follow and --until are mutually exclusive")
 		}
 		now := time.Now()
 		start, err := parseStart(f.from, now)
@@ -90,7 +94,7 @@ func copyTopic(cmd *cobra.Command, std terminal.Streams, from, to string, f copy
 	if err := checkCopyTarget(ctx, source, from, target, to); err != nil {
 		return err
 	}
-	closing, end := withStopGrace(ctx) // what was read is written, also after an interruption: the cursor is behind it
+	closing, end := withStopGrace(ctx) // the cursor is past every record read, so finish writing them
 	defer end()
 	r := reader{
 		session: source, std: std, config: config, cursors: cursors,
@@ -114,8 +118,8 @@ func copyTopic(cmd *cobra.Command, std terminal.Streams, from, to string, f copy
 	if err := cursors.save(from, at); err != nil {
 		return err
 	}
-	if at != "" && (stored > 0 || err == nil || ctx.Err() != nil) { // else it is the one that was refused
-		text += "; go on with --from " + terminal.Quote(at)
+	if at != "" && (stored > 0 || err == nil || ctx.Err() != nil) { // otherwise the broker refused this cursor
+		text += "; resume with --from " + terminal.Quote(at)
 	}
 	switch {
 	case err == nil, ctx.Err() != nil && f.follow:
@@ -126,12 +130,12 @@ func copyTopic(cmd *cobra.Command, std terminal.Streams, from, to string, f copy
 		return incompleteError(stored, text, explainReadError(ctx, source, "copy", err))
 	}
 	if n := readers[0].damaged; n > 0 {
-		return fmt.Errorf("damaged batches were left out: %d: %w", n, exit.ErrCheck)
+		return fmt.Errorf("damaged batches were skipped: %d: %w", n, exit.ErrCheck)
 	}
 	return nil
 }
 
-// openTarget makes the session to write with.
+// openTarget opens the session for the destination cluster.
 func openTarget(cmd *cobra.Command, f copyFlags) (*session.Session, error) {
 	if f.toServer != "" {
 		if err := cmd.Flags().Set("server", f.toServer); err != nil {
@@ -145,7 +149,7 @@ func openTarget(cmd *cobra.Command, f copyFlags) (*session.Session, error) {
 	return session.Open(cmd, cfg)
 }
 
-// checkCopyTarget refuses to copy a topic to itself, and to one that is not there.
+// checkCopyTarget fails if the destination does not exist or is the source itself.
 func checkCopyTarget(ctx context.Context, source *session.Session, from string, target *session.Session, to string) error {
 	var uids [2]string
 	for i, t := range []struct {

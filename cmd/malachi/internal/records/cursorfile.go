@@ -19,13 +19,13 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// saveEvery is how often a command notes how far it is: what it does in between is done again if it is killed.
+// saveEvery is the interval between cursor saves, which bounds redelivery after a crash.
 const saveEvery = time.Second
 
-// shortestCursor is less than any cursor has, in bytes.
+// shortestCursor is a lower bound on the length of a cursor.
 const shortestCursor = 20
 
-// cursorFile keeps where the reading of topics goes on: a line for each, with its name, a space and the cursor.
+// cursorFile stores one "TOPIC CURSOR" line per topic.
 type cursorFile struct {
 	path string
 
@@ -33,19 +33,19 @@ type cursorFile struct {
 	at map[string]string
 }
 
-// openCursorFile reads the file. One that is not there names no topic. An empty path gives nil, which keeps nothing.
+// openCursorFile reads or creates the file. An empty path returns nil, on which all methods are no-ops.
 func openCursorFile(path string) (*cursorFile, error) {
 	if path == "" {
 		return nil, nil
 	}
-	if target, err := filepath.EvalSymlinks(path); err == nil { // else the link would be replaced, and not what it names
+	if target, err := filepath.EvalSymlinks(path); err == nil { // replace the target, not the link
 		path = target
 	}
 	at, err := readCursors(path)
 	if err != nil {
 		return nil, err
 	}
-	if err := writeCursors(path, at); err != nil { // better known now than when everything is read
+	if err := writeCursors(path, at); err != nil { // fail before consuming if it is not writable
 		return nil, err
 	}
 	return &cursorFile{path: path, at: at}, nil
@@ -73,7 +73,7 @@ func readCursors(path string) (map[string]string, error) {
 		if len(words) == 0 {
 			continue
 		}
-		if len(words) != 2 || len(words[1]) < shortestCursor { // another file, which must not be replaced
+		if len(words) != 2 || len(words[1]) < shortestCursor { // do not overwrite an unrelated file
 			return nil, exit.Usage("--cursor-file %s holds %.40q: want a topic, a space and a cursor, as this option writes them", path, line)
 		}
 		at[words[0]] = words[1]
@@ -81,7 +81,7 @@ func readCursors(path string) (map[string]string, error) {
 	return at, nil
 }
 
-// startPosition is where to begin with a topic: where the file says, else at otherwise.
+// startPosition returns the topic's saved cursor, or otherwise if there is none.
 func (c *cursorFile) startPosition(topic string, otherwise client.Start) client.Start {
 	if c == nil || c.at[topic] == "" {
 		return otherwise
@@ -89,7 +89,7 @@ func (c *cursorFile) startPosition(topic string, otherwise client.Start) client.
 	return client.Cursor(c.at[topic])
 }
 
-// explainBadCursor says of a topic's cursor that is refused that it came from the file: no other flag helps then.
+// explainBadCursor adds advice if the broker refused a cursor from the file, which --from cannot override.
 func (c *cursorFile) explainBadCursor(topic string, err error) error {
 	if c == nil || c.at[topic] == "" {
 		return err
@@ -97,17 +97,17 @@ func (c *cursorFile) explainBadCursor(topic string, err error) error {
 	if e, ok := errors.AsType[*client.Error](err); !ok || e.Reason != v1.Reason_INVALID_CURSOR && e.Reason != v1.Reason_BEYOND_END {
 		return err
 	}
-	return exit.Advise(err, fmt.Sprintf("the cursor is the one in %s: to begin anew, remove the line of %s there, or the file", c.path, topic))
+	return exit.Advise(err, fmt.Sprintf("the cursor is from %s: to start over, remove the line for %s, or the file", c.path, topic))
 }
 
-// save notes a topic's cursor. Who reads the file sees it as it was or as it is, also after a crash.
+// save atomically updates a topic's cursor.
 func (c *cursorFile) save(topic, cursor string) error {
 	if c == nil || cursor == "" {
 		return nil
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	all, err := readCursors(c.path) // another command may keep those of other topics there
+	all, err := readCursors(c.path) // another process may have updated other topics
 	if err != nil {
 		return err
 	}
@@ -115,15 +115,14 @@ func (c *cursorFile) save(topic, cursor string) error {
 	return writeCursors(c.path, all)
 }
 
-// serverCursor is where a consumer stands, as a server's cursor, which every client takes: within a page the SDK has one that only it reads. Without an
-// answer it stays that.
+// serverCursor converts a consumer's position inside a page, which only the SDK understands, to a cursor that the API accepts. If the broker is unreachable it returns the SDK's form.
 func serverCursor(ctx context.Context, c *client.Client, topic string, of *client.Consumer) string {
 	at := of.Cursor()
 	if at == of.CursorAtPage() {
 		return at
 	}
 	here := client.Cursor(at)
-	r, err := c.Consume(topic, client.ConsumeConfig{From: here, Until: here}) // nothing lies between
+	r, err := c.Consume(topic, client.ConsumeConfig{From: here, Until: here}) // an empty read
 	if err != nil {
 		return at
 	}
@@ -133,7 +132,7 @@ func serverCursor(ctx context.Context, c *client.Client, topic string, of *clien
 		if err != nil {
 			return at
 		}
-		break // a broker of an earlier version knows no end; the page begins at the place all the same
+		break // old brokers ignore Until, but the page still starts at the position
 	}
 	return r.CursorAtPage()
 }

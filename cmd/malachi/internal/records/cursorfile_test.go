@@ -9,7 +9,7 @@ import (
 	"github.com/malachilog/malachi/client"
 )
 
-// TestCursorFileKeepsOtherTopics: what another command notes of its topic stays, also behind a link, and in a file that an editor has saved with a mark.
+// This also holds through a symlink, and with a byte order mark.
 func TestCursorFileKeepsOtherTopics(t *testing.T) {
 	folder := t.TempDir()
 	file, link := filepath.Join(folder, "file"), filepath.Join(folder, "link")

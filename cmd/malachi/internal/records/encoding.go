@@ -14,14 +14,13 @@ import (
 // notUTF8 describes a line of text in a legacy encoding.
 const notUTF8 = "it is not UTF-8: convert the file, such as with iconv -f WINDOWS-1252 -t UTF-8"
 
-// encodingError is a fault of a whole file: its other lines are no better than the first.
+// encodingError affects the whole input, so --on-error skip does not apply.
 type encodingError struct{ error }
 
-// Unwrap gives the cause.
+// Unwrap returns the cause.
 func (e encodingError) Unwrap() error { return e.error }
 
-// detectUTF16 makes UTF-8 of a stream that begins with the mark of UTF-16. It waits for a second byte only behind the first of such a mark: who types one
-// character must not be waited for.
+// detectUTF16 switches to decoding UTF-16 if the input starts with a byte order mark. It peeks at a second byte only if the first matches, so that interactive input does not block.
 func (l *lines) detectUTF16() {
 	if first, _ := l.r.Peek(1); len(first) == 0 || first[0] != 0xff && first[0] != 0xfe {
 		return
@@ -40,14 +39,13 @@ func (l *lines) detectUTF16() {
 	l.r, l.wide = bufio.NewReaderSize(transform.NewReader(l.r, utf16Decoder{order: order}), lineBuffer), true
 }
 
-// utf16Decoder makes UTF-8 of UTF-16. Of half a character it makes a byte that UTF-8 does not have, so that the line can be refused: U+FFFD, which other decoders
-// put there, may be in the file itself.
+// utf16Decoder converts UTF-16 to UTF-8. An incomplete character becomes the invalid byte 0xff, so that the line can be rejected; the usual U+FFFD could be legitimate content.
 type utf16Decoder struct {
 	transform.NopResetter
 	order binary.ByteOrder
 }
 
-// Transform is that of transform.Transformer.
+// Transform implements transform.Transformer.
 func (w utf16Decoder) Transform(dst, src []byte, atEnd bool) (written, read int, err error) {
 	for read < len(src) {
 		r, size := w.decodeRune(src[read:])
@@ -67,7 +65,7 @@ func (w utf16Decoder) Transform(dst, src []byte, atEnd bool) (written, read int,
 	return written, read, nil
 }
 
-// decodeRune is the first character of b, and its bytes there; -1 is half of one.
+// decodeRune returns the first character of b and its size, or -1 if it is incomplete.
 func (w utf16Decoder) decodeRune(b []byte) (r rune, size int) {
 	if len(b) < 2 {
 		return -1, len(b)
@@ -83,7 +81,7 @@ func (w utf16Decoder) decodeRune(b []byte) (r rune, size int) {
 	return -1, 2
 }
 
-// unsupportedEncoding names the one of a first line that cannot be stored as text; else it is empty.
+// unsupportedEncoding returns the name of the first line's encoding if it cannot be converted, or "".
 func (l *lines) unsupportedEncoding(line []byte) string {
 	switch {
 	case l.wide && bytes.HasPrefix(line, []byte{0}): // the mark of UTF-32 begins with that of UTF-16
@@ -96,9 +94,9 @@ func (l *lines) unsupportedEncoding(line []byte) string {
 	return guessWideEncoding(line)
 }
 
-// guessWideEncoding knows text of plain letters by the zeros around each.
+// guessWideEncoding recognizes Latin text in UTF-16 or UTF-32 by the pattern of zero bytes.
 func guessWideEncoding(line []byte) string {
-	var zeros [4]int // by their place in a group of four bytes
+	var zeros [4]int // by offset modulo 4
 	for i, b := range line {
 		if b == 0 {
 			zeros[i%4]++

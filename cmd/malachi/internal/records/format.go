@@ -17,13 +17,13 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// recordFormat appends a record of a topic as it is written out.
+// recordFormat appends the output form of a record to b.
 type recordFormat func(b []byte, topic string, r *client.Record) ([]byte, error)
 
-// recordField is what a template can show of a record.
+// recordField extracts the value of a template placeholder.
 type recordField func(topic string, r *client.Record) []byte
 
-// recordFields are those behind % in a template.
+// recordFields maps the character after % to its field.
 var recordFields = map[byte]recordField{
 	'v': func(_ string, r *client.Record) []byte { return r.Value },
 	'k': func(_ string, r *client.Record) []byte { return r.Key },
@@ -42,16 +42,16 @@ var recordFields = map[byte]recordField{
 	'%': func(string, *client.Record) []byte { return []byte{'%'} },
 }
 
-// templateHelp is what a template can say, in two lines.
+// templateHelp describes the template syntax in two lines.
 var templateHelp = [2]string{
 	`%v value, %k key, %t time, %a arrival, %h headers,`, `%T topic, %% for %; \t, \0 and the like; \c at the end for no newline.`,
 }
 
-// textFormat reads a template. A record ends with a newline, unless the template ends with \c. show is how a record's bytes are written.
+// textFormat compiles a template. Each record ends with a newline, unless the template ends with \c. The function show escapes field values.
 func textFormat(template string, show func([]byte) []byte) (recordFormat, error) {
 	bad := exit.Usage("--format %q: want %s", template, strings.Join(templateHelp[:], " "))
 	rest, open := strings.CutSuffix(template, `\c`)
-	var literals []string // one before each field, and one behind
+	var literals []string // the text before each field
 	var fields []recordField
 	var text []byte
 	for rest != "" {
@@ -89,7 +89,7 @@ func textFormat(template string, show func([]byte) []byte) (recordFormat, error)
 	}, nil
 }
 
-// jsonFormat writes a malachi.v1.Record a line.
+// jsonFormat formats one malachi.v1.Record per line.
 func jsonFormat(show func([]byte) []byte, withTopic bool) recordFormat {
 	return func(b []byte, topic string, r *client.Record) ([]byte, error) {
 		if !withTopic {
@@ -100,7 +100,7 @@ func jsonFormat(show func([]byte) []byte, withTopic bool) recordFormat {
 	}
 }
 
-// recordJSON is one malachi.v1.Record on one line.
+// recordJSON encodes r as a single-line malachi.v1.Record.
 func recordJSON(topic string, r *client.Record) ([]byte, error) {
 	m := &v1.Record{Value: payload(r.Value), Time: timestamppb.New(r.Time), Topic: topic}
 	if r.Key != nil {
@@ -114,13 +114,13 @@ func recordJSON(topic string, r *client.Record) ([]byte, error) {
 		return nil, fmt.Errorf("encode record: %w", err)
 	}
 	var line bytes.Buffer
-	if err := json.Compact(&line, b); err != nil { // protojson's own spaces differ from run to run
+	if err := json.Compact(&line, b); err != nil { // protojson's whitespace is not stable
 		return nil, fmt.Errorf("encode record: %w", err)
 	}
 	return line.Bytes(), nil
 }
 
-// payload is text where the bytes are text, else data.
+// payload wraps b as text if it is valid UTF-8, and otherwise as data.
 func payload(b []byte) *v1.Payload {
 	if utf8.Valid(b) {
 		return &v1.Payload{Form: &v1.Payload_Text{Text: string(b)}}

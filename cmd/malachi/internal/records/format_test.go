@@ -53,7 +53,6 @@ func TestTextFormat(t *testing.T) {
 	}
 }
 
-// However little memory there is, records come in the order of their times, and those of one time as they were given.
 func TestMergeSortsStablyInBoundedMemory(t *testing.T) {
 	t.Setenv("TMPDIR", t.TempDir())
 	seed := rand.Uint64()

@@ -18,10 +18,10 @@ import (
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// leaveTimeout bounds what a reader takes to hand its ranges on when it ends.
+// leaveTimeout bounds the final commit and leaving the group.
 const leaveTimeout = 5 * time.Second
 
-// checkGroup refuses flags that do not go with --group.
+// checkGroup rejects flags that need, or conflict with, --group.
 func (f *consumeFlags) checkGroup(given func(flag string) bool) error {
 	f.fromGiven = given("from")
 	switch {
@@ -32,12 +32,12 @@ func (f *consumeFlags) checkGroup(given func(flag string) bool) error {
 	case f.group == "":
 		return nil
 	case f.cursorFile != "":
-		return exit.Usage("--cursor-file and --group exclude each other: the group keeps its place in the cluster")
+		return exit.Usage("--cursor-file and --group are mutually exclusive: the group stores its position in the cluster")
 	}
 	return nil
 }
 
-// readGroup reads topics as a member of a group in each, until all have ended or one has failed. What is written is worked off.
+// readGroup joins the group in each topic, and consumes until all members finish or one fails. A record counts as processed once it is written.
 func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) ([]*reader, error) {
 	// A closed pipe must not end the process before its members have left.
 	closed := make(chan os.Signal, 1)
@@ -106,17 +106,17 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) 
 	return readers, err
 }
 
-// warnIfFromIgnored says that --from does not move a group that is there.
+// warnIfFromIgnored warns if --from was given for an existing group.
 func (r *reader) warnIfFromIgnored(ctx context.Context, f consumeFlags) {
 	if !f.fromGiven {
 		return
 	}
 	if _, err := r.session.Groups().DescribeGroup(ctx, &malachiv1.DescribeGroupRequest{Topic: r.topic, Group: f.group}); err == nil {
-		terminal.Say(r.std.Err, "malachi: the group is there and goes on where it was: --from is for new ones. To move it: malachi group reset %s %s --to %s", r.topic, f.group, f.from)
+		terminal.Say(r.std.Err, "malachi: --from is ignored because the group exists. To move it, run malachi group reset %s %s --to %s", r.topic, f.group, f.from)
 	}
 }
 
-// readMember writes records until the iteration ends or there are enough of them, and hands the member's ranges on.
+// readMember writes records until the iteration ends or -n is reached, then leaves the group.
 func (r *reader) readMember(ctx context.Context, m *client.Member) (err error) {
 	defer func() {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), leaveTimeout)
@@ -151,15 +151,15 @@ func commitWritten(ctx context.Context, m *client.Member) error {
 func (r *reader) reportAssignment(group string, a client.Assigned) {
 	switch {
 	case a.Ranges == 0 && a.Coming == 0 && a.Members > 1:
-		terminal.Say(r.std.Err, "malachi: group %s has a reader for each range of %s, so this one waits; give the topic more with malachi topic update %s --ranges N", group, r.topic, r.topic)
+		terminal.Say(r.std.Err, "malachi: group %s has more members than %s has ranges, so this one is idle; see malachi topic update %s --ranges N", group, r.topic, r.topic)
 	case a.Ranges == 0:
-		terminal.Say(r.std.Err, "malachi: group %s: waiting for %s of %s, which other members have yet to give up", group, terminal.Count(int64(a.Coming), "range"), r.topic)
+		terminal.Say(r.std.Err, "malachi: group %s: waiting for other members to release %s of %s", group, terminal.Count(int64(a.Coming), "range"), r.topic)
 	default:
 		terminal.Say(r.std.Err, "malachi: group %s: reading %s of %s as one of %s", group, terminal.Count(int64(a.Ranges), "range"), r.topic, terminal.Count(int64(a.Members), "member"))
 	}
 }
 
-// reportGroupProgress says how much was read.
+// reportGroupProgress prints the number of records consumed.
 func (r *reader) reportGroupProgress(group string) {
-	terminal.Say(r.std.Err, "malachi: read %s of %s; group %s goes on behind them", terminal.Count(r.n, "record"), r.topic, group)
+	terminal.Say(r.std.Err, "malachi: read %s of %s; group %s resumes after them", terminal.Count(r.n, "record"), r.topic, group)
 }

@@ -20,13 +20,13 @@ import (
 type groupAPI = malachiv1connect.GroupServiceClient
 
 func newGroup(std terminal.Streams) *cobra.Command {
-	return flags.Group("group", "List, describe, reset and delete the consumer groups of a topic", newGroupList(std), newGroupDescribe(std), newGroupReset(std), newGroupDelete(std))
+	return flags.Group("group", "Manage consumer groups", newGroupList(std), newGroupDescribe(std), newGroupReset(std), newGroupDelete(std))
 }
 
 func newGroupList(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{Use: "list TOPIC", Aliases: []string{"ls"}, Short: "List the consumer groups of a topic", Example: "  malachi group list orders",
 		Args: flags.OneArg("topic"), ValidArgsFunction: session.CompleteTopic}
-	prefix := cmd.Flags().String("prefix", "", "only groups whose name begins with this")
+	prefix := cmd.Flags().String("prefix", "", "list only groups with this name prefix")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		all := &v1.ListGroupsResponse{}
@@ -51,10 +51,13 @@ func newGroupList(std terminal.Streams) *cobra.Command {
 }
 
 func newGroupDescribe(std terminal.Streams) *cobra.Command {
-	cmd := &cobra.Command{Use: "describe TOPIC GROUP", SuggestFor: []string{"describe", "lag", "show"}, Short: "Show who reads in a group, how far, and what is still to be read",
-		Long: "Show who reads in a group, how far, and what is still to be read: LAG are records of each range that the group has not worked off.\n" +
-			"The last lines say how many those are in all, ranges that it has not come to included, and since when the oldest of them waits.\n" +
-			"Warnings name stalled members, and records that retention deleted before the group committed them.",
+	cmd := &cobra.Command{Use: "describe TOPIC GROUP", SuggestFor: []string{"describe", "lag", "show"}, Short: "Show a group's members, positions and lag",
+		Long: `Show the committed offset, lag and owner of each range, and the next owner
+during a rebalance.
+
+The summary gives the total lag, including ranges that the group has not
+reached, and the age of the oldest uncommitted record. It warns of stalled
+members, and of records that expired before the group committed them.`,
 		Example: "  malachi group describe orders billing", Args: flags.TopicAnd("group", 1), ValidArgsFunction: completeGroup}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -80,7 +83,7 @@ func newGroupDescribe(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-// memberText is a member as people know it.
+// memberText returns a member's name, or its ID if it has none.
 func memberText(g *v1.DescribeGroupResponse, id string) string {
 	i := slices.IndexFunc(g.GetMembers(), func(m *v1.GroupMemberInfo) bool { return m.GetMember() == id })
 	if i < 0 || g.GetMembers()[i].GetName() == "" {
@@ -92,7 +95,7 @@ func memberText(g *v1.DescribeGroupResponse, id string) string {
 func lagText(g *v1.DescribeGroupResponse) string {
 	switch {
 	case g.Lag == nil:
-		return "a range does not answer, so the lag is not known"
+		return "the lag is unknown because a range is unreachable"
 	case g.GetLag() == 0:
 		return "no records are waiting"
 	case g.LagMs == nil:
@@ -139,17 +142,19 @@ func newGroupReset(std terminal.Streams) *cobra.Command {
 		to            string
 		force, dryRun bool
 	)
-	cmd := &cobra.Command{Use: "reset TOPIC GROUP", Short: "Let a group go on elsewhere",
-		Long: "Let a group go on elsewhere, or make it there. A group with members is refused: stop them first, or end them with --force.\n" +
-			"They join again by themselves then, and go on at the new place.",
+	cmd := &cobra.Command{Use: "reset TOPIC GROUP", Short: "Reset a consumer group's position",
+		Long: `Reset a consumer group's position. Creates the group if it does not exist.
+
+Stop the members first, or pass --force. Running consumers then rejoin
+automatically and continue from the new position.`,
 		Example: "  malachi group reset orders billing --to earliest --dry-run\n  malachi group reset orders billing --to -2h", Args: flags.TopicAnd("group", 1), ValidArgsFunction: completeGroup}
-	cmd.Flags().StringVar(&to, "to", "", "`PLACE` to go on at: earliest, latest, a cursor, or the time when records arrived, such as 2026-01-31, yesterday or -15m")
-	cmd.Flags().BoolVar(&force, "force", false, "end the group's members")
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "tell what it would come to, and change nothing")
+	cmd.Flags().StringVar(&to, "to", "", "new `POSITION`: earliest, latest, a cursor, or an append time such as 2026-01-31 or -15m")
+	cmd.Flags().BoolVar(&force, "force", false, "reset the group even if it has members")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show the result without changing the group")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if to == "" {
-			return exit.Usage("malachi group reset: say where the group is to go on, such as --to earliest")
+			return exit.Usage("malachi group reset: --to is required, such as --to earliest")
 		}
 		now := time.Now()
 		at, err := parsePosition("--to", to, now)
@@ -175,10 +180,11 @@ func newGroupReset(std terminal.Streams) *cobra.Command {
 }
 
 func newGroupDelete(std terminal.Streams) *cobra.Command {
-	cmd := &cobra.Command{Use: "delete TOPIC GROUP", SuggestFor: []string{"delete", "rm", "remove", "drop"}, Short: "Forget a consumer group and its place",
-		Long:    "Forget a consumer group and its place. The topic's records stay. A group with members is refused: stop them first, or say --force.",
+	cmd := &cobra.Command{Use: "delete TOPIC GROUP", SuggestFor: []string{"delete", "rm", "remove", "drop"}, Short: "Delete a consumer group",
+		Long: `Delete a consumer group and its committed position. The topic's records stay.
+Stop the members first, or pass --force.`,
 		Example: "  malachi group delete orders billing", Args: flags.TopicAnd("group", 1), ValidArgsFunction: completeGroup}
-	force := cmd.Flags().Bool("force", false, "also if it has members")
+	force := cmd.Flags().Bool("force", false, "delete the group even if it has members")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if _, err := session.CallGroups(cmd, "delete group", groupAPI.DeleteGroup, &v1.DeleteGroupRequest{Topic: args[0], Group: args[1], Force: *force}); err != nil {
 			return err

@@ -16,18 +16,18 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// input is how lines become records.
+// input converts lines to records.
 type input struct {
-	format   string // text, or json: a malachi.v1.Record a line
+	format   string // "text", or "json" for one malachi.v1.Record per line
 	keySep   string
 	keyField string
-	template client.Record // what all records have in common
+	template client.Record // key and headers of all records
 }
 
-// errBlank is a line that stands for no record.
+// errBlank marks a line that is ignored.
 var errBlank = errors.New("blank line")
 
-// maxLineBytes is the number of bytes that a line can need for one record.
+// maxLineBytes returns the longest line that can encode a valid record.
 func (in *input) maxLineBytes() int {
 	if in.format == "json" {
 		const fields = 64 << 10 // names, braces, spaces
@@ -36,7 +36,7 @@ func (in *input) maxLineBytes() int {
 	return storage.MaxRecordBytes + len(in.keySep)
 }
 
-// parseLine reads a line. The record shares its memory. Errors: errBlank, or a fault of the line.
+// parseLine converts a line to a record that shares its memory. It returns errBlank for a line to ignore.
 func (in *input) parseLine(line []byte) (client.Record, error) {
 	r := in.template
 	r.Value = line
@@ -64,14 +64,14 @@ func (in *input) parseLine(line []byte) (client.Record, error) {
 	return r, nil
 }
 
-// parseJSONRecord reads a malachi.v1.Record, as recordJSON writes it.
+// parseJSONRecord parses a malachi.v1.Record, as recordJSON writes it.
 func (in *input) parseJSONRecord(line []byte) (client.Record, error) {
 	if !utf8.Valid(line) {
 		return client.Record{}, exit.Usage("%s", notUTF8)
 	}
 	b, err := rpc.ParseRecord(line, storage.Time(time.Now().UnixNano()))
 	if err != nil {
-		return client.Record{}, exit.Usage("it is no record in JSON, as consume -o json writes it: %w", err)
+		return client.Record{}, exit.Usage("it is not a JSON record in the format of consume -o json: %w", err)
 	}
 	r := client.Record{Key: b.Key, Value: b.Value, Headers: slices.Clone(in.template.Headers), Time: time.Unix(0, int64(b.Time))}
 	for _, h := range b.Headers {
@@ -80,11 +80,10 @@ func (in *input) parseJSONRecord(line []byte) (client.Record, error) {
 	return r, nil
 }
 
-// jsonField gives what stands in a JSON object under names joined by dots: a string's text, or a number or truth value as it is written. Of a whole
-// number below 2^53 it gives the digits: 5.0 and 5e0 are the key 5, for programs write one number in several ways.
+// jsonField returns the string, number or boolean at a dotted path, for use as a key. Integers below 2^53 are normalized, so that 5, 5.0 and 5e0 are the same key.
 func jsonField(object []byte, path string) ([]byte, error) {
 	if !bytes.HasPrefix(bytes.TrimSpace(object), []byte("{")) || !json.Valid(object) {
-		const advice = "it is not a whole JSON object: write one a line (jq -c '.[]' does that to a list)"
+		const advice = "it is not a complete JSON object: write one per line (jq -c '.[]' converts an array)"
 		if err := json.Unmarshal(object, new(json.RawMessage)); err != nil {
 			return nil, exit.Usage("%s: %w", advice, err)
 		}
@@ -105,7 +104,7 @@ func jsonField(object []byte, path string) ([]byte, error) {
 		}
 		return key, nil
 	case '{', '[', 'n':
-		return nil, exit.Usage("its field %s is no text, number or truth value for a key: %.40q", path, at)
+		return nil, exit.Usage("its key field %s is not a string, number or boolean: %.40q", path, at)
 	}
 	const exact = 53 // bits: beyond them, programs may have rounded a number already
 	if n, ok := new(big.Rat).SetString(string(at)); ok && n.IsInt() && n.Num().BitLen() <= exact {

@@ -15,19 +15,18 @@ import (
 
 const (
 	lineBuffer = 256 << 10
-	// lineSlack is what a line of text may have beside its content: a byte order mark and an end.
+	// lineSlack allows for a byte order mark and a line ending.
 	lineSlack = len("\ufeff\r\n")
 )
 
-// lines cuts a stream at newlines. Text comes as a clean file has it: UTF-8, without byte order marks and carriage returns. raw keeps every
-// byte.
+// lines splits a stream into lines. Unless raw is set, it converts them to UTF-8 and strips byte order marks and carriage returns.
 type lines struct {
 	r          *bufio.Reader
 	raw        bool
-	maxBytes   int // bytes of a line
+	maxBytes   int // per line
 	n          int // the line that next returned last, from 1
 	buf        []byte
-	discarding bool // the line goes on, and is refused
+	discarding bool // skipping the rest of an overlong line
 	wide       bool // the stream was UTF-16
 }
 
@@ -35,7 +34,7 @@ func newLines(r io.Reader, most int, raw bool) *lines {
 	return &lines{r: bufio.NewReaderSize(&stickyErrorReader{r: r}, lineBuffer), raw: raw, maxBytes: most + lineSlack}
 }
 
-// stickyErrorReader is a stream that is not read again once it has ended: a terminal would wait for another end to be typed.
+// stickyErrorReader stops reading after the first error, because a terminal would wait for another EOF.
 type stickyErrorReader struct {
 	r     io.Reader
 	ended error
@@ -48,8 +47,7 @@ func (u *stickyErrorReader) Read(b []byte) (n int, err error) {
 	return n, u.ended
 }
 
-// next gives the next line without its end, good until the next call. The last one may lack the end. Errors: io.EOF; one that wraps
-// storage.ErrTooLarge, or an exit.UsageError, after which the next line can be read; an encodingError; or that of the stream.
+// next returns the next line without its ending, valid until the following call. Reading can continue after storage.ErrTooLarge or an exit.UsageError, but not after io.EOF, an encodingError or a read error.
 func (l *lines) next() ([]byte, error) {
 	if l.n == 0 && !l.raw {
 		l.detectUTF16()
@@ -67,7 +65,7 @@ func (l *lines) next() ([]byte, error) {
 		}
 	}
 	if l.wide && !utf8.Valid(line) {
-		return nil, exit.Usage("it has half a character of UTF-16: the file is cut off or damaged")
+		return nil, exit.Usage("it has an incomplete UTF-16 character: the file is truncated or corrupt")
 	}
 	return line, nil
 }
@@ -81,13 +79,13 @@ func (l *lines) read() ([]byte, error) {
 		switch {
 		case err != nil && !more && !errors.Is(err, io.EOF):
 			return nil, fmt.Errorf("read: %w", err)
-		case l.discarding: // the rest of a line that was refused
+		case l.discarding:
 			l.discarding = more
 		case l.n == 1 && err != nil && (!more || len(l.buf)+len(part) > l.maxBytes) && l.switchToCR(part):
 			l.buf = l.buf[:0]
 		case len(l.buf)+len(part) > l.maxBytes:
 			l.discarding = more
-			return nil, fmt.Errorf("it is longer than %d bytes, the most that it may have: %w", l.maxBytes-lineSlack, storage.ErrTooLarge)
+			return nil, fmt.Errorf("it is longer than %d bytes: %w", l.maxBytes-lineSlack, storage.ErrTooLarge)
 		case more:
 			l.buf = append(l.buf, part...)
 		default:
@@ -97,7 +95,7 @@ func (l *lines) read() ([]byte, error) {
 				line = l.buf
 			}
 			text := l.trimLine(line)
-			if len(text) == 0 && err != nil { // nothing but a mark is nothing
+			if len(text) == 0 && err != nil { // a lone byte order mark is not a record
 				return nil, io.EOF
 			}
 			return text, nil
@@ -137,8 +135,7 @@ func (c *crLines) Read(p []byte) (int, error) {
 	return len(out), err
 }
 
-// trimLine takes off what is no content: the newline, and, of text, a carriage return before it and a byte order mark, which files that were put together
-// have in the middle, too.
+// trimLine strips the newline and, from text, a preceding CR and a byte order mark. Concatenated files can have a mark on any line.
 func (l *lines) trimLine(line []byte) []byte {
 	line, ended := bytes.CutSuffix(line, []byte("\n"))
 	if l.raw {
@@ -154,7 +151,7 @@ func (l *lines) trimLine(line []byte) []byte {
 	return text
 }
 
-// isBinary reports whether there are control characters that no text has, in any encoding: then a carriage return may be data.
+// isBinary reports whether b has control characters that do not occur in text, in which case a CR may be data.
 func isBinary(b []byte) bool {
 	return bytes.ContainsFunc(b, func(r rune) bool {
 		return r < ' ' && r != '\t' && r != '\r' && r != '\v' && r != '\f' && r != '\b' && r != '\a' && r != '\x1b'

@@ -32,7 +32,7 @@ func readLines(t *testing.T, r io.Reader, most int, raw bool) (got []string) {
 	}
 }
 
-// Text is read as the clean file would be, however it was saved, and in whatever pieces it comes.
+// The result must not depend on how reads split the input.
 func TestLinesNormalizeEncodingAndLineEnds(t *testing.T) {
 	long := strings.Repeat("x", 300<<10) // longer than the reader's buffer
 	for in, want := range map[string][]string{
@@ -78,7 +78,7 @@ func TestLinesNormalizeEncodingAndLineEnds(t *testing.T) {
 	}
 }
 
-// A file in an encoding that is not read is refused whole, with the name that iconv has for it.
+// The error gives the encoding's name for iconv.
 func TestUnsupportedEncodingsAreRefused(t *testing.T) {
 	for in, want := range map[string]string{
 		"a\x00b\x00\n\x00": "UTF-16LE",
@@ -103,7 +103,6 @@ func TestUnsupportedEncodingsAreRefused(t *testing.T) {
 	}
 }
 
-// A line that is too long costs itself and no memory.
 func TestOverlongLineIsSkippedInBoundedMemory(t *testing.T) {
 	full := strings.Repeat("x", storage.MaxRecordBytes)
 	in := "a\n" + full + "\r\n" + full + full + "\nb\n" + strings.Repeat(full, 2)
@@ -181,7 +180,6 @@ func TestKeysAreExtractedFromLines(t *testing.T) {
 	}
 }
 
-// What consume -o json writes is read as the same record, to the byte and nanosecond.
 func TestJSONRecordsRoundTrip(t *testing.T) {
 	in := &input{format: "json"}
 	for _, r := range sampleRecords {

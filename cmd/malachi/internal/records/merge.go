@@ -16,30 +16,30 @@ import (
 const (
 	// mergeMemory is how many bytes of records are sorted in memory. More go to temporary files.
 	mergeMemory = 64 << 20
-	// mergeFiles is how many of these there are before they become one.
+	// mergeFiles is the number of temporary files at which they are merged into one.
 	mergeFiles = 64
 )
 
-// timed is a record as it will be written, with the time that it is sorted by.
+// timed is a formatted record and its sort key.
 type timed struct {
 	at     int64
 	record []byte
 }
 
-// source gives one record after the other, in order. What it gave is good until the next call. At the end it gives io.EOF.
+// source returns the next record of a sorted run, valid until the following call, or io.EOF.
 type source func() (timed, error)
 
-// merger puts records in the order of their times, in bounded memory. Those of one time stay as they came.
+// merger is a stable external sort by time.
 type merger struct {
 	memory int
 
 	mu    sync.Mutex
 	held  []timed
 	bytes int        // of held
-	files []*os.File // in the order in which their records came
+	files []*os.File // sorted runs, oldest first
 }
 
-// add takes a copy of a record in.
+// add copies a record into the merger.
 func (m *merger) add(at time.Time, record []byte) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -58,13 +58,13 @@ func (m *merger) add(at time.Time, record []byte) error {
 	return nil
 }
 
-// spill makes one file of some, which it closes, and of what is in memory.
+// spill merges the in-memory records and files into a new file, and closes files.
 func (m *merger) spill(files []*os.File) error {
 	f, err := os.CreateTemp("", "malachi-merge-")
 	if err != nil {
 		return err
 	}
-	_ = os.Remove(f.Name()) // it goes with the process, however that ends; where an open file stays, close removes it
+	_ = os.Remove(f.Name()) // unlink now, so that a crash leaves nothing; close retries
 	w := bufio.NewWriterSize(f, 1<<20)
 	err = mergeSources(m.sources(files), func(t timed) error {
 		head := binary.LittleEndian.AppendUint64(nil, uint64(t.at))
@@ -98,17 +98,17 @@ func (m *merger) writeTo(write func(record []byte) error) error {
 	return nil
 }
 
-// close gives the files back.
+// close removes the temporary files.
 func (m *merger) close() { closeAll(m.files) }
 
 func closeAll(files []*os.File) {
 	for _, f := range files {
-		_ = f.Close() // it was only for now
+		_ = f.Close()
 		_ = os.Remove(f.Name())
 	}
 }
 
-// sources reads files from their beginning, and then what is in memory.
+// sources returns the sorted runs of files, followed by the in-memory records.
 func (m *merger) sources(files []*os.File) (out []source) {
 	for _, f := range files {
 		r, head, buf := bufio.NewReaderSize(io.NewSectionReader(f, 0, 1<<62), 64<<10), make([]byte, 12), []byte(nil)
@@ -133,7 +133,7 @@ func (m *merger) sources(files []*os.File) (out []source) {
 	})
 }
 
-// mergeSources writes what the sources have, the earliest first; of one time that of the first source.
+// mergeSources writes the records of all sources in time order. Ties go to the earlier source.
 func mergeSources(from []source, write func(timed) error) error {
 	heads := make([]timed, len(from))
 	pull := func(i int) (err error) {

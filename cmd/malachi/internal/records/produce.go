@@ -1,8 +1,6 @@
-// Package records has the commands that write and read records: produce, consume and copy. Lines become records on the way in, and records become lines or JSON
-// on the way out.
+// Package records implements the produce, consume, copy and group commands.
 //
-// Each command owns its goroutines; a read that nothing ends, as of a terminal, is left to the end of the process. A cursor file is replaced whole, and only once
-// what lies before the cursor is written: after a crash some records can come again, and none is left out.
+// Each command owns its goroutines, except that a blocked read of stdin remains until the process exits. A cursor file is replaced atomically, after the records before the cursor are written, so a crash can repeat records but never skip them.
 package records
 
 import (
@@ -27,7 +25,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// stopGrace is how long an interrupted produce waits for the records that are under way.
+// stopGrace is how long an interrupted command waits for records in flight.
 const stopGrace = 10 * time.Second
 
 type produceFlags struct {
@@ -39,7 +37,7 @@ type produceFlags struct {
 	linger, timeout             time.Duration
 }
 
-// Commands are produce, consume and copy.
+// Commands returns the produce, consume, copy and group commands.
 func Commands(std terminal.Streams) []*cobra.Command {
 	return []*cobra.Command{newProduce(std), newConsume(std), newCopy(std), newGroup(std)}
 }
@@ -51,18 +49,21 @@ func newProduce(std terminal.Streams) *cobra.Command {
 		ValidArgsFunction: session.CompleteTopic,
 		SuggestFor:        []string{"write", "publish", "pub", "send", "push", "put", "append", "import", "load"},
 		Short:             "Write lines as records",
-		Long: "Write the lines of stdin or of a file as records, one each. Text is stored as UTF-8 without byte order marks and line ends, also if it was\n" +
-			"saved as UTF-16 or with CRLF or CR line ends. Other encodings, such as Windows-1252, are stored unchanged with a warning.\n" +
-			"--raw stores every byte between newlines. An empty line becomes an empty value; with --key-sep,\n" +
-			"--key-field and --input json it is left out.\n\n" +
-			"--input json takes what consume -o json writes, with keys, headers and times.\n\n" +
-			"Records keep their order within each range of the topic. Those without a key all go to one range, so that a file stays in order.\n" +
-			"--spread gives that up for speed: then only records of one key keep their order.\n\n" +
-			"A line that cannot be stored (too long, without the key, not JSON) ends the reading: an option may be wrong. --on-error skip reports\n" +
-			"such a line and goes on. Failures that may pass are tried again for --timeout, counted from when a line was read. Others end the\n" +
-			"reading, and records that are under way are waited for. If no broker answers at the start, nothing is read.\n\n" +
-			"The last line on stderr says how many records were stored. Exit code 7: some were, but not all. A record whose outcome is\n" +
-			"unknown may be in the topic.",
+		Long: `Write each line of stdin or a file as a record.
+
+Byte order marks and line endings are removed, and UTF-16 is converted to UTF-8.
+Other encodings are stored unchanged with a warning. An empty line becomes an
+empty value, or is ignored with --key-sep, --key-field and --input json.
+
+Input order is preserved within each range, and all records without a key go to
+one range, unless --spread is given.
+
+The command stops at the first invalid line, unless --on-error skip is given.
+Temporary failures are retried without duplicates until --timeout. If no broker
+responds at the start, no input is read.
+
+The last line on stderr has the number of stored records. Exit code 7 means that
+only some were stored. A record with an unknown outcome may be in the topic.`,
 		Example: "  echo hello | malachi produce orders\n" +
 			"  malachi produce orders --file orders.txt --key-sep : --header source=import\n" +
 			"  malachi produce orders --file orders.jsonl --key-field customer.id\n" +
@@ -71,17 +72,17 @@ func newProduce(std terminal.Streams) *cobra.Command {
 	}
 	fl := cmd.Flags()
 	fl.StringVarP(&f.file, "file", "f", "-", "read `FILE`; - is stdin")
-	fl.StringVarP(&f.key, "key", "k", "", "key of every record; without it and --key-sep records have none")
-	fl.StringVar(&f.keySep, "key-sep", "", "cut each line at the first occurrence of this, such as : or \\t: key before it, value after it")
-	fl.StringVar(&f.keyField, "key-field", "", "each line is a JSON object; its key is what stands in this `FIELD`, such as id or user.id")
-	fl.Var(&f.format, "input", "what a line is: text, the value of a record; or json, a whole record as consume -o json writes it")
+	fl.StringVarP(&f.key, "key", "k", "", "key of every record (default: no key)")
+	fl.StringVar(&f.keySep, "key-sep", "", "split each line into key and value at the first occurrence of this, such as : or \\t")
+	fl.StringVar(&f.keyField, "key-field", "", "take the key from this JSON `FIELD`, such as id or user.id")
+	fl.Var(&f.format, "input", "text for values, or json for records from consume -o json")
 	fl.BoolVar(&f.raw, "raw", false, "store every byte between newlines")
-	fl.Var(&f.onError, "on-error", "at a line that cannot be stored: stop, or skip it and go on")
-	fl.BoolVar(&f.spread, "spread", false, "write without an order: records without a key go to all ranges of the topic")
+	fl.Var(&f.onError, "on-error", "action for an invalid line")
+	fl.BoolVar(&f.spread, "spread", false, "spread keyless records over all ranges; keeps only per-key order")
 	fl.StringArrayVar(&f.headers, "header", nil, "a header of every record, `key=value`; order is kept; may be repeated")
 	fl.StringVar(&f.compression, "compression", client.CompressionS2, "none, s2 or zstd")
-	fl.Var(flags.Duration(&f.linger, 0), "linger", "wait so long for more records before a batch goes")
-	fl.Var(flags.Duration(&f.timeout, 2*time.Minute), "timeout", "how long a record may take, waiting included, before it fails")
+	fl.Var(flags.Duration(&f.linger, 0), "linger", "time to wait for more records before sending a batch")
+	fl.Var(flags.Duration(&f.timeout, 2*time.Minute), "timeout", "delivery timeout per record, including retries")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		in, err := f.input(cmd)
 		if err != nil {
@@ -92,7 +93,7 @@ func newProduce(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-// input says how lines become records.
+// input validates the flags and returns the line parser.
 func (f *produceFlags) input(cmd *cobra.Command) (*input, error) {
 	var r client.Record
 	var keyed []string
@@ -103,11 +104,11 @@ func (f *produceFlags) input(cmd *cobra.Command) (*input, error) {
 	}
 	switch {
 	case len(keyed) > 1:
-		return nil, exit.Usage("%s and %s exclude each other", keyed[0], keyed[1])
+		return nil, exit.Usage("%s and %s are mutually exclusive", keyed[0], keyed[1])
 	case len(keyed) > 0 && f.format.Value == "json":
-		return nil, exit.Usage("%s and --input json exclude each other: such a record says its own key", keyed[0])
+		return nil, exit.Usage("%s and --input json are mutually exclusive: JSON records include their key", keyed[0])
 	case cmd.Flags().Changed("key-sep") && f.keySep == "":
-		return nil, exit.Usage("--key-sep is empty: name what stands between key and value")
+		return nil, exit.Usage("--key-sep is empty: give the separator between key and value")
 	case cmd.Flags().Changed("key-field") && f.keyField == "":
 		return nil, exit.Usage("--key-field is empty: name the field that holds the key")
 	case cmd.Flags().Changed("key"):
@@ -119,11 +120,11 @@ func (f *produceFlags) input(cmd *cobra.Command) (*input, error) {
 	}
 	for _, p := range pairs {
 		if !utf8.ValidString(p[0]) {
-			return nil, exit.Usage("--header %q: a header's key is UTF-8 text", p[0])
+			return nil, exit.Usage("--header %q: the key must be valid UTF-8", p[0])
 		}
 		r.Headers = append(r.Headers, client.Header{Key: p[0], Value: []byte(p[1])})
 	}
-	sep := strings.NewReplacer(`\t`, "\t", `\0`, "\x00").Replace(f.keySep) // as people type them: a shell leaves them so
+	sep := strings.NewReplacer(`\t`, "\t", `\0`, "\x00").Replace(f.keySep) // shells do not expand these escapes
 	return &input{format: f.format.Value, keySep: sep, keyField: f.keyField, template: r}, nil
 }
 
@@ -163,27 +164,25 @@ func runProduce(cmd *cobra.Command, std terminal.Streams, topic string, f produc
 	return j.reportOutcome(ctx, std)
 }
 
-// isRetriableRefusal reports whether a broker has refused a call for a reason that may pass. The client itself tries again then, and records need less of a cluster than its
-// metadata does.
+// isRetriableRefusal reports whether a broker returned a temporary error. Producing is still worth trying then: the client retries, and writes can succeed without a metadata quorum.
 func isRetriableRefusal(err error) bool {
 	e, ok := errors.AsType[*client.Error](err)
 	return ok && e.Reason != v1.Reason_REASON_UNSPECIFIED && e.Temporary()
 }
 
-// preserveInputOrder makes a client write the records of each range in the order that it is given them, and those without a key to one.
+// preserveInputOrder makes the client keep the input order within each range, and send all keyless records to one range.
 func preserveInputOrder(cfg *client.Config) { cfg.KeylessInOrder, cfg.Lanes = true, 1 }
 
-// job is one produce. Its reader goroutine may sit in a read that nothing ends (a terminal, a pipe); it is left there when the process
-// exits, and adds nothing once the work's context has ended.
+// job is the state of one produce command. Its input goroutine may stay blocked in a read until the process exits, but sends nothing after the context is cancelled.
 type job struct {
 	session     *session.Session
 	topic       string
 	input       *input
 	lines       *lines
-	skip        bool // lines that can't be stored
+	skip        bool // skip invalid lines
 	warned      bool // of a line that is not UTF-8
 	stderr      io.Writer
-	interactive bool                    // the input, by a person: progress would be written over it
+	interactive bool                    // stdin is a terminal, so progress would overwrite the input
 	stop        context.CancelCauseFunc // ends the reading
 
 	mu           sync.Mutex
@@ -191,13 +190,13 @@ type job struct {
 	stored       int
 	unknown      int
 	skipped      int
-	firstSkipped error // of the first line that was skipped
+	firstSkipped error
 	failures     int
 	first        error // with its line
 	atEnd        bool  // all input was taken
 }
 
-// run reads and sends until the input ends, something fails, or the caller is interrupted, and waits for what is under way.
+// run sends lines until EOF, a failure or an interrupt, and then waits for the records in flight.
 func (j *job) run(ctx context.Context, std terminal.Streams) {
 	if !j.interactive {
 		defer terminal.ShowProgress(std.Err, j.progress)()
@@ -213,16 +212,16 @@ func (j *job) run(ctx context.Context, std terminal.Streams) {
 	}
 	closing, end := withStopGrace(ctx)
 	defer end()
-	_ = j.session.Close(closing) // every record's own result says more
+	_ = j.session.Close(closing) // errors are reported per record
 }
 
 func (j *job) progress() string {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	return fmt.Sprintf("%d stored, %d under way", j.stored, j.taken-j.stored)
+	return fmt.Sprintf("%d stored, %d in flight", j.stored, j.taken-j.stored)
 }
 
-// withStopGrace gives what is under way the time to end: after an interruption, which may also come later, stopGrace.
+// withStopGrace returns a context that is cancelled stopGrace after ctx is interrupted.
 func withStopGrace(ctx context.Context) (context.Context, func()) {
 	closing, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	stop := context.AfterFunc(ctx, func() {
@@ -236,7 +235,7 @@ func withStopGrace(ctx context.Context) (context.Context, func()) {
 	}
 }
 
-// sendLines gives line after line to the client, which blocks while its buffer is full.
+// sendLines passes each line to the client, which blocks while its buffer is full.
 func (j *job) sendLines(ctx context.Context) {
 	for {
 		line, err := j.lines.next()
@@ -279,7 +278,7 @@ func (j *job) warnOfEncoding(line []byte) {
 	terminal.Say(j.stderr, "malachi: warning: line %d is stored as bytes, not as text, because %s", j.lines.n, notUTF8)
 }
 
-// isLineError reports whether an error is a fault of one line, so that the next may be stored.
+// isLineError reports whether err concerns only one line, which can be skipped.
 func isLineError(err error) bool {
 	if _, call := errors.AsType[*client.Error](err); call {
 		return false
@@ -291,7 +290,7 @@ func isLineError(err error) bool {
 	return unread || errors.Is(err, storage.ErrTooLarge) || errors.Is(err, storage.ErrInvalid)
 }
 
-// maxReportedLines is how many lines are told that were left out; the others are only counted.
+// maxReportedLines limits the messages about skipped lines.
 const maxReportedLines = 10
 
 func (j *job) skipLine(err error) {
@@ -306,10 +305,10 @@ func (j *job) skipLine(err error) {
 		fmt.Fprint(j.stderr, terminal.ClearLine) // of the progress
 	}
 	if n <= maxReportedLines {
-		terminal.Say(j.stderr, "malachi: left out line %d: %s", j.lines.n, exit.Message(err))
+		terminal.Say(j.stderr, "malachi: skipped line %d: %s", j.lines.n, exit.Message(err))
 	}
 	if n == maxReportedLines {
-		terminal.Say(j.stderr, "malachi: lines left out from here on are only counted")
+		terminal.Say(j.stderr, "malachi: further skipped lines are only counted")
 	}
 }
 
@@ -327,7 +326,7 @@ func (j *job) send(ctx context.Context, r client.Record) error {
 	return err
 }
 
-// recordResult is called by the client's lanes.
+// recordResult counts a record's outcome. The client calls it concurrently.
 func (j *job) recordResult(line int, r client.Result) {
 	if r.Err != nil {
 		j.fail(line, r.Err)
@@ -354,13 +353,13 @@ func (j *job) fail(line int, err error) {
 // errStopped ends the reading after a failure.
 var errStopped = errors.New("stopped by a failure")
 
-// reportOutcome tells what was stored.
+// reportOutcome prints the number of stored records, or returns it in an error.
 func (j *job) reportOutcome(ctx context.Context, std terminal.Streams) error {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	text := "stored " + terminal.Count(j.stored, "record")
 	if j.skipped > 0 {
-		text += ", left out " + terminal.Count(j.skipped, "line")
+		text += ", skipped " + terminal.Count(j.skipped, "line")
 	}
 	if j.failures == 0 && j.atEnd {
 		switch {
@@ -385,7 +384,7 @@ func (j *job) reportOutcome(ctx context.Context, std terminal.Streams) error {
 	return incompleteError(j.stored, text, cause)
 }
 
-// incompleteError is the error of a command that has stored n records before its work ended early: without any, nothing is partly done.
+// incompleteError describes a command that stopped early. It wraps exit.ErrPartly if n, the number of stored records, is positive.
 func incompleteError(n int, text string, cause error) error {
 	if n > 0 {
 		return fmt.Errorf("%s: %w: %w", text, exit.ErrPartly, cause)

@@ -15,7 +15,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// degradedReadTimeout is how long a read goes on without an answer where the cluster's metadata gives none.
+// degradedReadTimeout bounds best-effort reads, such as those without a metadata quorum.
 const degradedReadTimeout = 5 * time.Second
 
 // reader reads a topic and writes its records.
@@ -23,12 +23,12 @@ type reader struct {
 	session *session.Session
 	std     terminal.Streams
 	config  client.ConsumeConfig
-	count   int64                     // ends it; 0: no bound
+	count   int64                     // maximum number of records; 0 means no limit
 	keep    func(*client.Record) bool // nil: all
 	format  recordFormat
 	write   func(r *client.Record, line []byte) error
-	flush   func() error // what was written
-	cursors *cursorFile  // nil: none is kept while it reads
+	flush   func() error
+	cursors *cursorFile // nil disables periodic saves
 
 	topic    string
 	consumer *client.Consumer
@@ -38,7 +38,7 @@ type reader struct {
 	line     []byte
 }
 
-// openReading makes a session for topics that are there. What a broker knows can be read without the cluster's metadata.
+// openReading opens a session and checks that the topics exist. Without a metadata quorum, it warns and continues with a short timeout.
 func openReading(cmd *cobra.Command, std terminal.Streams, topics []string) (*session.Session, error) {
 	s, err := session.Open(cmd, client.Config{})
 	if err != nil {
@@ -47,8 +47,8 @@ func openReading(cmd *cobra.Command, std terminal.Streams, topics []string) (*se
 	for _, topic := range topics {
 		err = s.Check(cmd.Context(), topic, session.CallTimeout)
 		if e, ok := errors.AsType[*client.Error](err); ok && e.Reason == v1.Reason_UNAVAILABLE {
-			// The broker knows the topic, or says that it does not.
-			terminal.Say(std.Err, "malachi: reading what this broker knows: the newest records may be missing, as the cluster's metadata does not answer (%s)", e.Message)
+			// The fetch will show whether the broker has the topic in its cache.
+			terminal.Say(std.Err, "malachi: the metadata is unavailable, so the newest records may be missing (%s)", e.Message)
 			s.Quit()
 			return session.Open(cmd, client.Config{DeliveryTimeout: degradedReadTimeout})
 		}
@@ -60,7 +60,7 @@ func openReading(cmd *cobra.Command, std terminal.Streams, topics []string) (*se
 	return s, nil
 }
 
-// readTopics reads all at once, each as the one that is given, until all have ended or one has failed.
+// readTopics consumes the topics concurrently, each with a copy of as, until all finish or one fails.
 func readTopics(ctx context.Context, topics []string, as reader, from *cursorFile) ([]*reader, error) {
 	var readers []*reader
 	for _, topic := range topics {
@@ -81,11 +81,10 @@ func readTopics(ctx context.Context, topics []string, as reader, from *cursorFil
 	return readers, all.Wait()
 }
 
-// errQuiet ends an iteration that waits for records, so that the place is saved.
+// errQuiet interrupts an idle iteration, so that the cursor can be saved.
 var errQuiet = errors.New("nothing new for a while")
 
-// read writes records until the iteration ends or there are enough of them. Where a cursor file is kept, what was written is noted within two seconds, also if
-// nothing follows.
+// read writes records until the iteration ends or -n is reached. It updates the cursor file within two seconds of a record, even if no other follows.
 func (r *reader) read(ctx context.Context) error {
 	for {
 		some, cancel := context.WithCancelCause(ctx)
@@ -103,7 +102,7 @@ func (r *reader) read(ctx context.Context) error {
 	}
 }
 
-// readUntilIdle is read until quiet ends ctx: it runs from the first record on that is not noted.
+// readUntilIdle runs one iteration. It arms quiet, which cancels ctx, while there is unsaved progress.
 func (r *reader) readUntilIdle(ctx context.Context, quiet *time.Timer) error {
 	noted, since := true, time.Time{}
 	for next, err := range r.consumer.Records(ctx) {
@@ -155,7 +154,7 @@ func (r *reader) saveCursor() error {
 	return r.cursors.save(r.topic, r.consumer.Cursor())
 }
 
-// explainReadError words an error of reading, unless it is one of this machine.
+// explainReadError adds advice to API errors and interrupts, and returns local errors unchanged.
 func explainReadError(ctx context.Context, s *session.Session, op string, err error) error {
 	if _, call := errors.AsType[*client.Error](err); !call && ctx.Err() == nil {
 		return err
@@ -163,7 +162,7 @@ func explainReadError(ctx context.Context, s *session.Session, op string, err er
 	return exit.Failed(ctx, s.Server, op, err)
 }
 
-// reportCursor says where to go on behind what was written.
+// reportCursor prints and saves the cursor after the last written record.
 func (r *reader) reportCursor(ctx context.Context, cursors *cursorFile, several bool, failure error) error {
 	if r.consumer.Cursor() == "" || r.n == 0 && failure != nil && ctx.Err() == nil {
 		return nil
@@ -173,6 +172,6 @@ func (r *reader) reportCursor(ctx context.Context, cursors *cursorFile, several 
 	if several {
 		of = " of " + r.topic
 	}
-	terminal.Say(r.std.Err, "malachi: read %s%s; go on with --from %s", terminal.Count(r.n, "record"), of, terminal.Quote(at))
+	terminal.Say(r.std.Err, "malachi: read %s%s; resume with --from %s", terminal.Count(r.n, "record"), of, terminal.Quote(at))
 	return cursors.save(r.topic, at)
 }

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// flushAfter is how long a written record may wait for company.
+// flushAfter is the longest time that a record stays in the buffer.
 const flushAfter = 10 * time.Millisecond
 
 // recordWriter writes records through a buffer, and flushes soon after the last one of a burst.
@@ -52,7 +52,7 @@ func (w *recordWriter) recordError(err error) {
 // writeError is a failure to write to stdout.
 type writeError struct{ error }
 
-// Unwrap gives the cause.
+// Unwrap returns the cause.
 func (e *writeError) Unwrap() error { return e.error }
 
 func (w *recordWriter) flushNow() error {
@@ -65,13 +65,13 @@ func (w *recordWriter) flushNow() error {
 	return nil
 }
 
-// flush ends the writing.
+// flush stops the timer and writes the remaining records.
 func (w *recordWriter) flush() error {
 	w.timer.Stop()
 	return w.flushNow()
 }
 
-// write adds a record as it was formatted. It reports failures of earlier ones too.
+// write buffers a formatted record. It also returns the error of an earlier background flush.
 func (w *recordWriter) write(record []byte) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()

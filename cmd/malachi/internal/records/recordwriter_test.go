@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// A record that cannot be written is an error of the command, not a cursor beyond it.
+// Otherwise the cursor would advance past an unwritten record.
 func TestRecordWriterReportsWriteErrors(t *testing.T) {
 	w := newRecordWriter(brokenWriter{}, 256<<10)
 	if err := w.write([]byte("x")); err != nil {

@@ -14,13 +14,15 @@ import (
 	"github.com/malachilog/malachi/internal/values"
 )
 
-// cursorText is what every cursor looks like, and no time that can be read.
+// cursorText matches every cursor.
 var cursorText = regexp.MustCompile(`^[A-Za-z0-9_~.,-]{20,}$`)
 
 // parseStart reads --from.
-func parseStart(s string, now time.Time) (client.Start, error) { return parsePosition("--from", s, now) }
+func parseStart(s string, now time.Time) (client.Start, error) {
+	return parsePosition("--from", s, now)
+}
 
-// parsePosition reads a flag that names a place in a topic.
+// parsePosition parses earliest, latest, a time or a cursor.
 func parsePosition(flag, s string, now time.Time) (client.Start, error) {
 	switch s {
 	case "earliest":
@@ -44,10 +46,10 @@ func parsePosition(flag, s string, now time.Time) (client.Start, error) {
 	return client.Start{}, exit.Usage("%s %q: %w", flag, s, err)
 }
 
-// parseTime reads a moment as people type it, in local time where no zone is given.
+// parseTime parses a time, in the local zone by default.
 func parseTime(s string, now time.Time) (time.Time, error) { return values.Time(s, now) }
 
-// reportParsedTime says which moment a flag's value s was taken for. A value that names no time (a cursor, earliest) needs no word.
+// reportParsedTime prints how a flag's value was interpreted, if it is a time.
 func reportParsedTime(w io.Writer, flag, s string, now time.Time) {
 	t, err := parseTime(s, now)
 	if err != nil {
@@ -57,5 +59,5 @@ func reportParsedTime(w io.Writer, flag, s string, now time.Time) {
 	if t.Location() == now.Location() {
 		zone = " (local time)"
 	}
-	terminal.Say(w, "malachi: %s %s: taken as %s%s; it counts when records arrived", flag, s, t.Format(time.RFC3339), zone)
+	terminal.Say(w, "malachi: %s %s: using append time %s%s", flag, s, t.Format(time.RFC3339), zone)
 }

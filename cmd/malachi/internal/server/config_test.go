@@ -62,7 +62,7 @@ func write(t *testing.T, text string) string {
 	return path
 }
 
-// The example loads, and names every key: set, or commented out where there is no default, or one that follows from the data folder. People change that and little else.
+// The example loads and documents every key. Settings that depend on the data directory are commented out.
 func TestExampleConfiguration(t *testing.T) {
 	const path = "../../../../deploy/server.example.yaml"
 	cfg, err := loadConfig(path, nil)
@@ -113,13 +113,13 @@ func TestBadConfigurationIsRefused(t *testing.T) {
 		"wrong case":       {yaml: "Data: /a\n", want: []string{"Data: no such key; did you mean data?", "data: name a folder"}},
 		"nested key":       {yaml: "data: /a\ndisk:\n  reserve: 1GiB\n", want: []string{"disk.reserve: no such key; did you mean disk_reserve?"}},
 		"far from any key": {yaml: "data: /a\nzzzzzzzz: 1\n", want: []string{"zzzzzzzz: no such key; the keys are data, raft_dir,"}},
-		"unknown variable": {yaml: "data: /a\n", env: []string{"MALACHI_SEGMENT_AGE=1h"}, want: []string{"MALACHI_SEGMENT_AGE: no key has this variable; did you mean MALACHI_SEGMENT_MAX_AGE?"}},
-		"lower variable":   {yaml: "data: /a\n", env: []string{"MALACHI_api=127.0.0.1:0"}, want: []string{"MALACHI_api: no key has this variable; did you mean MALACHI_API?"}},
+		"unknown variable": {yaml: "data: /a\n", env: []string{"MALACHI_SEGMENT_AGE=1h"}, want: []string{"MALACHI_SEGMENT_AGE: no such setting; did you mean MALACHI_SEGMENT_MAX_AGE?"}},
+		"lower variable":   {yaml: "data: /a\n", env: []string{"MALACHI_api=127.0.0.1:0"}, want: []string{"MALACHI_api: no such setting; did you mean MALACHI_API?"}},
 		"bad variable":     {yaml: "data: /a\n", env: []string{"MALACHI_VNODES=many"}, want: []string{`MALACHI_VNODES "many": want a whole number`}},
 		"by variable":      {yaml: "data: /a\n", env: []string{"MALACHI_TLS_CA=/ca.pem"}, want: []string{"of use only beside them; the environment sets MALACHI_TLS_CA"}},
 		"no unit":          {yaml: "data: /a\nsegment_max_age: 90\n", want: []string{`segment_max_age "90": want a duration with its unit`}},
 		"negative":         {yaml: "data: /a\nsegment_max_age: -1h\nvnodes: -1\n", want: []string{`segment_max_age "-1h": want a duration`, `vnodes "-1": want`}},
-		"zero":             {yaml: "data: /a\nsegment_max_bytes: 0\ndrain_grace: 0\n", want: []string{"segment_max_bytes \"0\": 0 is not a value", "drain_grace \"0\": 0 is not a value"}},
+		"zero":             {yaml: "data: /a\nsegment_max_bytes: 0\ndrain_grace: 0\n", want: []string{"segment_max_bytes \"0\": 0 is not allowed", "drain_grace \"0\": 0 is not allowed"}},
 		"null":             {yaml: "data:\n", want: []string{"data: it has no value", "data: name a folder"}},
 		"list":             {yaml: "data: /a\napi: [127.0.0.1:1]\n", want: []string{"api: want one value"}},
 		"yes for true":     {yaml: "data: /a\nbootstrap: \"yes\"\n", want: []string{`bootstrap "yes": want true or false`}},
@@ -134,7 +134,7 @@ func TestBadConfigurationIsRefused(t *testing.T) {
 		"founders alone":   {yaml: "data: /a\nfounders: [a:1, b:1]\n", want: []string{"set bootstrap_expect: 2"}},
 		"only commas":      {yaml: "data: /a\njoin: \" , \"\n", want: []string{"join \",\": want a list of addresses"}},
 		"two documents":    {yaml: "data: /a\n---\nvnodes: 4\n", want: []string{"line 3: a second document begins after ---"}},
-		"no keys":          {yaml: "data\n", want: []string{"line 1: want a key, a colon, a blank and a value"}},
+		"no keys":          {yaml: "data\n", want: []string{"line 1: want key: value"}},
 		"not UTF-8":        {yaml: "data: /a\n# caf\xe9\n", want: []string{"line 2 is not in UTF-8"}},
 		"home of another":  {yaml: "data: ~malachi/a\n", want: []string{`data "~malachi/a": ~ is not known here: write the whole path`, "data: name a folder"}},
 		"decimal comma":    {yaml: "data: /a\ndisk_reserve: \"1,5GiB\"\n", want: []string{`disk_reserve "1,5GiB": want a size`}},
@@ -182,7 +182,6 @@ func TestConfigurationFileIsBounded(t *testing.T) {
 	}
 }
 
-// TestConfigurationToleratesEncodingsAndQuotes: editors, systems and keyboards change nothing of what it says.
 func TestConfigurationToleratesEncodingsAndQuotes(t *testing.T) {
 	t.Setenv("HOME", "/home/m")
 	const text = "data: /home/m/1.10\nvnodes: 10\nsegment_max_age: 2h\nbootstrap: true\nattributes: [zone=a, rack=7]\n"

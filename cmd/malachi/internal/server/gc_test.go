@@ -5,7 +5,6 @@ import (
 	"testing/fstest"
 )
 
-// TestMemoryLimitFollowsCgroup: a broker collects its garbage before the kernel kills it for that.
 func TestMemoryLimitFollowsCgroup(t *testing.T) {
 	for name, c := range map[string]struct {
 		files map[string]string

@@ -10,8 +10,8 @@ import (
 
 // States in the format of sd_notify(3).
 const (
-	stateReady    = "READY=1\nSTATUS=serves"
-	stateStopping = "STOPPING=1\nSTATUS=drains"
+	stateReady    = "READY=1\nSTATUS=ready"
+	stateStopping = "STOPPING=1\nSTATUS=shutting down"
 )
 
 // notifySystemd sends state to $NOTIFY_SOCKET, if it is set.

@@ -5,7 +5,6 @@ import (
 	"testing"
 )
 
-// TestSecretsAreRedacted: secrets as they stand in logs, settings and answers are taken out, and the words around them stay.
 func TestSecretsAreRedacted(t *testing.T) {
 	s := collectSecrets([]string{"AWS_SECRET_ACCESS_KEY=wJalrXUtnFEMI/K7MDENG", "GITHUB_TOKEN=ghp_planted", "HOME=/home/planted", "SHORT_KEY=on"})
 	for text, want := range map[string]string{

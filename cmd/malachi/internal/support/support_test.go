@@ -9,7 +9,6 @@ import (
 	"time"
 )
 
-// TestHungBrokerDoesNotBlockBundle: its parts are waited for side by side with those of the others, and the rest is there.
 func TestHungBrokerDoesNotBlockBundle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, err := os.Create(filepath.Join(t.TempDir(), "out"))
@@ -33,7 +32,7 @@ func TestHungBrokerDoesNotBlockBundle(t *testing.T) {
 	})
 }
 
-// TestLogTailDropsPartialLine: half a line is left out, as the name of a secret may be missing before it.
+// A partial line may have a secret without the key that identifies it.
 func TestLogTailDropsPartialLine(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "log")
 	if err := os.WriteFile(path, []byte("secret=planted\nall is well\n"), 0o600); err != nil {

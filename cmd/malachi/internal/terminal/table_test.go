@@ -5,7 +5,6 @@ import (
 	"testing"
 )
 
-// Nothing that a terminal obeys reaches it, and what is JSON stays the same JSON.
 func TestVisibleEscapesControlCharacters(t *testing.T) {
 	for in, want := range map[string]string{
 		"plain\täöü\n":          "plain\täöü\n",

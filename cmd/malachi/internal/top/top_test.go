@@ -27,7 +27,6 @@ func sampled(t *testing.T, at time.Time, texts map[string]string) *sample {
 	return s
 }
 
-// TestRatesSumBrokersAndSurviveRestarts: what topics and groups do is summed up over brokers, and a broker that has started anew counts from there.
 func TestRatesSumBrokersAndSurviveRestarts(t *testing.T) {
 	began := time.Now()
 	before := sampled(t, began, map[string]string{
@@ -55,7 +54,6 @@ func TestRatesSumBrokersAndSurviveRestarts(t *testing.T) {
 	}
 }
 
-// TestHungBrokerDoesNotSkewRates: a broker that does not answer holds up no other, and what the others do is taken over the time between their own answers.
 func TestHungBrokerDoesNotSkewRates(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		brokers := []*v1.Broker{{Id: "hangs", Alive: true}, {Id: "works", Alive: true}, {Id: "gone"}}
@@ -87,13 +85,13 @@ func TestProblemsAreShown(t *testing.T) {
 	s := sampled(t, time.Now(), map[string]string{
 		"a": "malachi_ready_ratio 0\nmalachi_metadata_leaderless 4\nmalachi_ranges_blocked 2\n",
 	})
-	s.missing["b"] = "it is away"
+	s.missing["b"] = "offline"
 	s.replicas = &v1.Copies{ShortSegments: 14, ShortOpen: 32}
 	var out strings.Builder
 	if err := printView(terminal.Streams{Out: &out}, "table", false, s.ratesSince(s, 10)); err != nil {
 		t.Fatal(err)
 	}
-	for _, want := range []string{"not_ready", "4 metadata shards", "2 ranges blocked", "14 sealed and 32 open", "b: it is away", "unknown"} {
+	for _, want := range []string{"not_ready", "4 metadata shards", "2 ranges blocked", "14 sealed and 32 open", "b: offline", "unknown"} {
 		if !strings.Contains(out.String(), want) {
 			t.Errorf("no %q in:\n%s", want, &out)
 		}
