@@ -83,7 +83,7 @@ func TestKeyFile(t *testing.T) {
 	if k.Keys()[0][0] != 2 {
 		t.Fatal("keys that were refused are said to be in use")
 	}
-	if _, err := OpenKeys(path+"-none", Deps{}); err == nil || !strings.Contains(err.Error(), "gossip keys file "+path+"-none: there is none") {
+	if _, err := OpenKeys(path+"-none", Deps{}); err == nil || !strings.Contains(err.Error(), "gossip keys file "+path+"-none: it does not exist") {
 		t.Fatalf("no file: %v", err)
 	}
 }
