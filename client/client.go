@@ -221,7 +221,7 @@ func New(cfg Config) (*Client, error) {
 	hc := cfg.HTTPClient
 	if hc == nil {
 		t := newHTTPTransport(cfg.TLS)
-		hc, c.close = &http.Client{Transport: codec.InOnePiece(diagnosingTransport{t})}, t.CloseIdleConnections
+		hc, c.close = &http.Client{Transport: codec.CoalesceWrites(diagnosingTransport{t})}, t.CloseIdleConnections
 	}
 	options := []connecthttp.Option{
 		connecthttp.WithCodecs(codec.New(), connectproto.NewJSONCodec()),

@@ -69,7 +69,7 @@ func (b *Broker) startFrontend() {
 	f.api.Protocols.SetHTTP2(true)
 	f.api.Protocols.SetUnencryptedHTTP2(true) // gRPC without TLS
 	f.ops = &http.Server{
-		Handler:     b.cfg.allowedHosts(b.cfg.Ops).Only(b.ops.Handler()),
+		Handler:     b.cfg.allowedHosts(b.cfg.Ops).Restrict(b.ops.Handler()),
 		ReadTimeout: 10 * time.Second,
 		IdleTimeout: 2 * time.Minute,
 		ConnState:   b.net.opsIdle.track,
@@ -79,7 +79,7 @@ func (b *Broker) startFrontend() {
 		name   string
 		server *http.Server
 		on     net.Listener
-	}{{"api", f.api, b.net.wrapClientListener(rpc.Patient(b.net.api, b.closing), "api", b.transportDeps())}, {"ops", f.ops, b.net.wrapClientListener(rpc.Patient(b.net.ops, b.closing), "ops", b.transportDeps())}} {
+	}{{"api", f.api, b.net.wrapClientListener(rpc.WithWriteTimeout(b.net.api, b.closing), "api", b.transportDeps())}, {"ops", f.ops, b.net.wrapClientListener(rpc.WithWriteTimeout(b.net.ops, b.closing), "ops", b.transportDeps())}} {
 		b.background.Go(func() error {
 			if err := s.server.Serve(s.on); !errors.Is(err, http.ErrServerClosed) {
 				return fmt.Errorf("serve %s: %w", s.name, err)

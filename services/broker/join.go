@@ -208,7 +208,7 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 // describeRegistration says what the registration of this start waits for.
 func (b *Broker) describeRegistration() string {
 	const waits = "this start is to be registered with the cluster, for which a quorum of the metadata's brokers must answer"
-	if at := b.members.Unreadable(); at != "" {
+	if at := b.members.KeyMismatch(); at != "" {
 		return describeKeyMismatch(at) + "; " + waits
 	}
 	return waits

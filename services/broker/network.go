@@ -51,7 +51,7 @@ func (n *network) open(deps transport.Deps) (err error) {
 		if n.source, err = transport.Open(n.cfg.TLS, deps); err != nil {
 			return err
 		}
-		if err := errors.Join(n.source.Require(n.cfg.Host()), n.source.Expect(n.cfg.BrokerNames)); err != nil {
+		if err := errors.Join(n.source.RequireHost(n.cfg.Host()), n.source.RequireBrokerNames(n.cfg.BrokerNames)); err != nil {
 			return err
 		}
 	}
@@ -112,7 +112,7 @@ func (n *network) certificateExpiry() func() time.Time {
 	if n.source == nil {
 		return nil
 	}
-	return n.source.Ends
+	return n.source.NotAfter
 }
 
 // advertisedAddress is a listener's address as others reach it.
@@ -129,7 +129,7 @@ func (n *network) advertisedAddress(addr string) string {
 
 // wrapClientListener wraps a listener for clients.
 func (n *network) wrapClientListener(l net.Listener, name string, deps transport.Deps) net.Listener {
-	l = transport.Watch(l, name, n.source != nil, deps)
+	l = transport.LogTLSMismatches(l, name, n.source != nil, deps)
 	if n.source == nil {
 		return l
 	}
@@ -138,7 +138,7 @@ func (n *network) wrapClientListener(l net.Listener, name string, deps transport
 
 // wrapPeerListener wraps the listener for other brokers.
 func (n *network) wrapPeerListener(deps transport.Deps) net.Listener {
-	l := transport.Watch(rpc.Patient(n.rpc, nil), "rpc", n.usesMutualTLS(), deps)
+	l := transport.LogTLSMismatches(rpc.WithWriteTimeout(n.rpc, nil), "rpc", n.usesMutualTLS(), deps)
 	if !n.usesMutualTLS() {
 		return l
 	}

@@ -13,7 +13,7 @@ import (
 func (b *Broker) newPresence() *membership.Presence {
 	var read *root.State // whose addresses are in the address book
 	return membership.NewPresence(membership.PresenceDeps{
-		Self: b.self, Logger: b.log, Missed: b.members.Absent, Ask: b.node.ProbeBroker,
+		Self: b.self, Logger: b.log, Missed: b.members.Absent, Probe: b.node.ProbeBroker,
 		Registered: func() (out []storage.BrokerID) {
 			st := b.cp.CachedState()
 			for _, r := range st.Brokers {
@@ -67,7 +67,7 @@ func (b *Broker) describeGossipGap(id storage.BrokerID) string {
 // gossipFault says why no other broker is seen by gossip, for people; empty if one is. It does not make a broker unready by itself: one that reaches
 // the others by calls serves as well as any, and if all were taken out of service for a key that one operator mistyped, the cluster would be down for advice.
 func (b *Broker) gossipFault() string {
-	if at := b.members.Unreadable(); at != "" {
+	if at := b.members.KeyMismatch(); at != "" {
 		return describeKeyMismatch(at)
 	}
 	return ""

@@ -17,8 +17,8 @@ import (
 // cache is therefore enough to accept a cursor, and never enough to refuse one
 // (INV-C15).
 
-// begin finds the topic and the position to read from.
-func (s *Service) begin(
+// resolveStart finds the topic and the position to read from.
+func (s *Service) resolveStart(
 	ctx context.Context, name, cursor string, start *v1.StartPosition,
 ) (t *metadata.Topic, f frontier.Frontier, err error) {
 	if t, ok := s.deps.Topics.CachedTopic(name); ok && cursor != "" {
@@ -34,7 +34,7 @@ func (s *Service) begin(
 		return nil, f, err
 	}
 	if cursor == "" {
-		f, err = s.place(ctx, t, start)
+		f, err = s.frontierAtStart(ctx, t, start)
 		return t, f, err
 	}
 	f, err = parseCursor(t, cursor)
@@ -94,7 +94,7 @@ func (s *Service) readEnd(ctx context.Context, r *metadata.Range) (storage.End, 
 		return r.SealedEnd, nil
 	}
 	end, err := s.deps.Replicas.Latest(ctx, r.Open)
-	return end, s.blocked(r, err)
+	return end, s.asBlockedError(r, err)
 }
 
 // checkEnd returns BEYOND_END if position p of f is past its range's end. seen may come from the cache or a deposed primary, so the end is reread before the position is rejected.
@@ -117,7 +117,7 @@ func (s *Service) checkEnd(
 		return err
 	}
 	if storage.EndBefore(p.Offset) <= end || r.Restored {
-		return s.blocked(r, storage.ErrStaleRoute) // the next attempt has the new metadata
+		return s.asBlockedError(r, storage.ErrStaleRoute) // the next attempt has the new metadata
 	}
 	nearest := frontier.Frontier{Topic: t.UID, Positions: slices.Clone(f.Positions)}
 	nearest.Positions[slices.Index(f.Positions, *p)].Offset = end.Next()

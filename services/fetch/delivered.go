@@ -13,8 +13,8 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// delivered advances a cursor by the records delivered from the page that follows it. That page has only ranges of the cursor, so a slice identifies its range even after a later split. A batch's slice may be narrower than its range's.
-func delivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) error {
+// advanceByDelivered advances a cursor by the records delivered from the page that follows it. That page has only ranges of the cursor, so a slice identifies its range even after a later split. A batch's slice may be narrower than its range's.
+func advanceByDelivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) error {
 	if len(had) > frontier.MaxPositions {
 		return fmt.Errorf("%d ranges were delivered from: %w", len(had), frontier.ErrMalformed)
 	}
@@ -45,10 +45,10 @@ func delivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) err
 
 // applyDelivered is advanceByDelivered for a cursor that is returned to the client. An offset past the end would skip later records. The check has a timeout, so that an unavailable range cannot prevent saving a position.
 func (s *Service) applyDelivered(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) error {
-	if err := delivered(t, f, had); err != nil {
+	if err := advanceByDelivered(t, f, had); err != nil {
 		return badCursor(err)
 	}
-	ctx, cancel := context.WithTimeout(ctx, silentAfter)
+	ctx, cancel := context.WithTimeout(ctx, unresponsiveAfter)
 	defer cancel()
 	if err := s.CheckOffsets(ctx, t, *f); errors.Is(err, storage.ErrBeyondEnd) {
 		return err

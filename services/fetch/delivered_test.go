@@ -12,7 +12,7 @@ import (
 )
 
 // A consumer that stops within a page resumes exactly there, and sees only the remaining gaps.
-func TestWithinAPage(t *testing.T) {
+func TestResumeWithinPage(t *testing.T) {
 	inv.Covers(t, "INV-C4")
 	f := newFakes(t)
 	for range 5 {

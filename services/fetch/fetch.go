@@ -32,12 +32,12 @@ const (
 	grace = 10 * time.Second
 	// blockedGrace is the minimum wait for a blocked range, such as one between segments, if the page is empty.
 	blockedGrace = 2 * time.Second
-	// behindGrace is how long a non-empty page waits for committed records that are not readable yet.
-	behindGrace = 100 * time.Millisecond
-	// silentAfter is how long a broker may take to fail before it counts as unresponsive.
-	silentAfter = 500 * time.Millisecond
-	// lookAgain is the polling interval for ranges that do not notify the fetch.
-	lookAgain = time.Second
+	// applyGrace is how long a non-empty page waits for committed records that are not readable yet.
+	applyGrace = 100 * time.Millisecond
+	// unresponsiveAfter is how long a broker may take to fail before it counts as unresponsive.
+	unresponsiveAfter = 500 * time.Millisecond
+	// pollInterval is the polling interval for ranges that do not notify the fetch.
+	pollInterval = time.Second
 
 	defaultHeartbeat = 10 * time.Second
 	minHeartbeat     = 100 * time.Millisecond
@@ -108,7 +108,7 @@ type request struct {
 	part      Part
 }
 
-func limited(name string, v int32, def, most int) (int, error) {
+func parseLimit(name string, v int32, def, most int) (int, error) {
 	switch {
 	case v == 0:
 		return def, nil
@@ -118,32 +118,32 @@ func limited(name string, v int32, def, most int) (int, error) {
 	return int(v), nil
 }
 
-func (s *Service) check(ctx context.Context, req *v1.FetchRequest) (r request, err error) {
-	if r.records, err = limited("max_records", req.GetMaxRecords(), defaultRecords, maxRecords); err != nil {
+func (s *Service) parseRequest(ctx context.Context, req *v1.FetchRequest) (r request, err error) {
+	if r.records, err = parseLimit("max_records", req.GetMaxRecords(), defaultRecords, maxRecords); err != nil {
 		return r, err
 	}
-	if r.bytes, err = limited("max_bytes", req.GetMaxBytes(), defaultBytes, maxBytes); err != nil {
+	if r.bytes, err = parseLimit("max_bytes", req.GetMaxBytes(), defaultBytes, maxBytes); err != nil {
 		return r, err
 	}
-	wait, err := limited("wait_ms", req.GetWaitMs(), 0, int(maxWait/time.Millisecond))
+	wait, err := parseLimit("wait_ms", req.GetWaitMs(), 0, int(maxWait/time.Millisecond))
 	if err != nil {
 		return r, err
 	}
 	if _, known := v1.Encoding_name[int32(req.GetEncoding())]; !known {
 		return r, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "encoding %d is not one of TEXT, JSON, DATA, RAW", req.GetEncoding())
 	}
-	r.wait, r.encoding = time.Duration(wait)*time.Millisecond, encoding(ctx, req.GetEncoding())
+	r.wait, r.encoding = time.Duration(wait)*time.Millisecond, resolveEncoding(ctx, req.GetEncoding())
 	r.failOnGap, r.wantTail = req.GetFailOnGap(), req.GetWantAtTail()
 	return r, nil
 }
 
 // Fetch returns a page.
 func (s *Service) Fetch(ctx context.Context, req *v1.FetchRequest) (*v1.FetchResponse, error) {
-	r, err := s.check(ctx, req)
+	r, err := s.parseRequest(ctx, req)
 	if err != nil {
 		return nil, err
 	}
-	t, f, err := s.begin(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
+	t, f, err := s.resolveStart(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
 	if err != nil {
 		return nil, err
 	}
@@ -159,11 +159,11 @@ func (s *Service) Fetch(ctx context.Context, req *v1.FetchRequest) (*v1.FetchRes
 			return nil, err
 		}
 	}
-	return s.page(ctx, t, &f, r)
+	return s.fetchPage(ctx, t, &f, r)
 }
 
-// page reads a page and advances f on success. It reports failures other than cancellation to Observe.
-func (s *Service) page(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, r request) (*v1.FetchResponse, error) {
+// fetchPage reads a page and advances f on success. It reports failures other than cancellation to Observe.
+func (s *Service) fetchPage(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, r request) (*v1.FetchResponse, error) {
 	began := time.Now()
 	var page *v1.FetchResponse
 	_, err := s.confirmFailure(ctx, t, func(t *metadata.Topic) (err error) {
@@ -188,31 +188,31 @@ func (s *Service) readPage(ctx context.Context, t *metadata.Topic, f *frontier.F
 	defer waiting.Stop()
 	patient := false // a range is blocked, and its grace has begun
 	// A long poll skips remote ranges that recently had no new data, because their watches will wake it.
-	for waited := r.wait >= lookAgain; ; {
+	for waited := r.wait >= pollInterval; ; {
 		// Watch before reading: what arrives in between wakes the wait.
 		w, t, err := s.watchLatest(t, f, r.wait > 0 || patient)
 		if err != nil {
 			return nil, err
 		}
-		b := newBuilder(ctx, r)
-		b.grown = waited
-		blocked, err := s.read(ctx, t, f, b)
+		b := newPageBuilder(ctx, r)
+		b.onlyGrown = waited
+		blocked, err := s.readRanges(ctx, t, f, b)
 		if err != nil {
 			w.cancel()
 			return nil, err
 		}
 		if !b.empty() {
 			w.cancel()
-			if errors.Is(blocked, errBehind) {
-				err = s.catchUp(ctx, t, f, b)
+			if errors.Is(blocked, errNotApplied) {
+				err = s.awaitApplied(ctx, t, f, b)
 			}
 			if err != nil {
 				return nil, err
 			}
 			f.Resolve(metadata.Lineage{Topic: t}) // so that the next page need not
-			return s.finish(t, f, b)
+			return s.finishPage(t, f, b)
 		}
-		if r.reached(t, f) {
+		if r.reachedEnd(t, f) {
 			w.cancel()
 			return s.emptyPage(ctx, t, f, b)
 		}
@@ -228,10 +228,10 @@ func (s *Service) readPage(ctx context.Context, t *metadata.Topic, f *frontier.F
 			continue
 		}
 		look := maxWait
-		if blocked != nil || !s.told(t, f) {
-			look = lookAgain
+		if blocked != nil || !s.allRangesNotify(t, f) {
+			look = pollInterval
 		}
-		more, err := s.await(ctx, &r.part, w, waiting, look)
+		more, err := s.waitForChange(ctx, &r.part, w, waiting, look)
 		w.cancel()
 		waited = true
 		if err != nil {
@@ -246,29 +246,29 @@ func (s *Service) readPage(ctx context.Context, t *metadata.Topic, f *frontier.F
 	}
 }
 
-// bound returns the offset at which reading from p must stop.
-func (r *request) bound(t *metadata.Topic, p frontier.Position) storage.Offset {
+// endOffset returns the offset at which reading from p must stop.
+func (r *request) endOffset(t *metadata.Topic, p frontier.Position) storage.Offset {
 	if r.end == nil {
 		return storage.MaxOffset + 1
 	}
 	return r.end.Bound(p, metadata.Lineage{Topic: t})
 }
 
-// reached reports whether f has reached the request's end.
-func (r *request) reached(t *metadata.Topic, f *frontier.Frontier) bool {
-	return r.end != nil && !slices.ContainsFunc(f.Positions, func(p frontier.Position) bool { return p.Offset < r.bound(t, p) })
+// reachedEnd reports whether f has reached the request's end.
+func (r *request) reachedEnd(t *metadata.Topic, f *frontier.Frontier) bool {
+	return r.end != nil && !slices.ContainsFunc(f.Positions, func(p frontier.Position) bool { return p.Offset < r.endOffset(t, p) })
 }
 
-// catchUp briefly waits for committed records to become readable and adds them, so that the page includes writes acknowledged before the fetch.
-func (s *Service) catchUp(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *builder) error {
-	var w watched
+// awaitApplied briefly waits for committed records to become readable and adds them, so that the page includes writes acknowledged before the fetch.
+func (s *Service) awaitApplied(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) error {
+	var w watches
 	s.watchSegments(&w, t, f)
 	defer w.cancel()
-	over := time.NewTimer(behindGrace)
+	over := time.NewTimer(applyGrace)
 	defer over.Stop()
 	for {
-		blocked, err := s.read(ctx, t, f, b)
-		if err != nil || !errors.Is(blocked, errBehind) || b.full() {
+		blocked, err := s.readRanges(ctx, t, f, b)
+		if err != nil || !errors.Is(blocked, errNotApplied) || b.full() {
 			return err
 		}
 		select {
@@ -281,8 +281,8 @@ func (s *Service) catchUp(ctx context.Context, t *metadata.Topic, f *frontier.Fr
 	}
 }
 
-// await blocks until there may be new data (true) or the wait is over (false).
-func (s *Service) await(ctx context.Context, part *Part, w watched, waiting *time.Timer, again time.Duration) (bool, error) {
+// waitForChange blocks until there may be new data (true) or the wait is over (false).
+func (s *Service) waitForChange(ctx context.Context, part *Part, w watches, waiting *time.Timer, again time.Duration) (bool, error) {
 	look := time.NewTimer(again)
 	defer look.Stop()
 	for {
@@ -294,7 +294,7 @@ func (s *Service) await(ctx context.Context, part *Part, w watched, waiting *tim
 		case <-look.C:
 			return true, nil
 		case <-part.Wake:
-			if part.Over() {
+			if part.Changed() {
 				return false, nil
 			}
 		case <-waiting.C:
@@ -308,22 +308,22 @@ func (s *Service) await(ctx context.Context, part *Part, w watched, waiting *tim
 	}
 }
 
-// told reports whether new records in any of f's ranges will wake the fetch, because this broker is the primary or has a watch there.
-func (s *Service) told(t *metadata.Topic, f *frontier.Frontier) bool {
+// allRangesNotify reports whether new records in any of f's ranges will wake the fetch, because this broker is the primary or has a watch there.
+func (s *Service) allRangesNotify(t *metadata.Topic, f *frontier.Frontier) bool {
 	return !slices.ContainsFunc(f.Positions, func(p frontier.Position) bool {
 		r := t.Range(p.Range)
 		return r != nil && r.Open != nil && r.Open.Primary() != s.deps.Self && s.deps.Replicas.Grown(r.Open, p.Offset)
 	})
 }
 
-// watched holds the subscriptions of one long poll.
-type watched struct {
+// watches holds the subscriptions of one long poll.
+type watches struct {
 	records chan struct{}
 	topic   <-chan struct{}
 	cancels []func()
 }
 
-func (w watched) cancel() {
+func (w watches) cancel() {
 	for _, c := range w.cancels {
 		c()
 	}
@@ -331,11 +331,11 @@ func (w watched) cancel() {
 
 // watchLatest returns the newest cached version of a topic and, if wait is set,
 // watches it. It subscribes first, so that no change falls in between.
-func (s *Service) watchLatest(t *metadata.Topic, f *frontier.Frontier, wait bool) (watched, *metadata.Topic, error) {
-	var w watched
+func (s *Service) watchLatest(t *metadata.Topic, f *frontier.Frontier, wait bool) (watches, *metadata.Topic, error) {
+	var w watches
 	if wait {
 		changed, done := s.deps.Topics.Changed(t.UID)
-		w = watched{topic: changed, cancels: []func(){done}}
+		w = watches{topic: changed, cancels: []func(){done}}
 	}
 	latest, err := s.deps.Topics.CachedActiveTopic(t.UID)
 	if err != nil {
@@ -348,7 +348,7 @@ func (s *Service) watchLatest(t *metadata.Topic, f *frontier.Frontier, wait bool
 	return w, latest, nil
 }
 
-func (s *Service) watchSegments(w *watched, t *metadata.Topic, f *frontier.Frontier) {
+func (s *Service) watchSegments(w *watches, t *metadata.Topic, f *frontier.Frontier) {
 	w.records = make(chan struct{}, 1)
 	for _, p := range f.Positions {
 		if r := t.Range(p.Range); r != nil && r.Open != nil {
@@ -357,7 +357,7 @@ func (s *Service) watchSegments(w *watched, t *metadata.Topic, f *frontier.Front
 	}
 }
 
-func (s *Service) finish(t *metadata.Topic, f *frontier.Frontier, b *builder) (*v1.FetchResponse, error) {
+func (s *Service) finishPage(t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) (*v1.FetchResponse, error) {
 	cursor := f.Token
 	if b.req.part.Cursor != nil {
 		cursor = func() (string, error) { return b.req.part.Cursor(*f) }
@@ -366,7 +366,7 @@ func (s *Service) finish(t *metadata.Topic, f *frontier.Frontier, b *builder) (*
 	if err != nil {
 		return nil, err
 	}
-	b.out.Cursor, b.out.Server = token, s.near(t, f)
+	b.out.Cursor, b.out.Server = token, s.preferredServer(t, f)
 	if s.deps.Observe != nil && !b.req.part.Uncounted {
 		s.deps.Observe(t.UID, b.records, b.bytes, time.Since(b.began), nil)
 	}
@@ -377,9 +377,9 @@ func (s *Service) finish(t *metadata.Topic, f *frontier.Frontier, b *builder) (*
 }
 
 // emptyPage builds a response without records. It claims to be at the tail only after rereading the metadata and confirming each range's end with a quorum (INV-C13).
-func (s *Service) emptyPage(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *builder) (*v1.FetchResponse, error) {
+func (s *Service) emptyPage(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) (*v1.FetchResponse, error) {
 	if b.req.wantTail && b.req.end != nil {
-		tail := b.req.reached(t, f)
+		tail := b.req.reachedEnd(t, f)
 		b.out.AtTail = &tail
 	} else if b.req.wantTail {
 		now, err := s.rereadTopic(ctx, t)
@@ -390,11 +390,11 @@ func (s *Service) emptyPage(ctx context.Context, t *metadata.Topic, f *frontier.
 			b.out.AtTail = &tail
 		}
 	}
-	return s.finish(t, f, b)
+	return s.finishPage(t, f, b)
 }
 
-// near returns the base URL of the broker that is primary for the most of f's ranges, or "" if none has more than this one.
-func (s *Service) near(t *metadata.Topic, f *frontier.Frontier) string {
+// preferredServer returns the base URL of the broker that is primary for the most of f's ranges, or "" if none has more than this one.
+func (s *Service) preferredServer(t *metadata.Topic, f *frontier.Frontier) string {
 	if s.deps.API == nil {
 		return ""
 	}
@@ -434,11 +434,11 @@ func (s *Service) atTail(ctx context.Context, t *metadata.Topic, f *frontier.Fro
 
 // GetCursor makes a cursor without reading.
 func (s *Service) GetCursor(ctx context.Context, req *v1.GetCursorRequest) (*v1.GetCursorResponse, error) {
-	t, f, err := s.begin(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
+	t, f, err := s.resolveStart(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
 	if errors.Is(err, storage.ErrUnavailable) && req.GetAllowStale() && req.GetCursor() == "" {
 		if cached, ok := s.deps.Topics.CachedTopic(req.GetTopic()); ok && !s.meansLatest(req.GetStart()) {
 			t = cached
-			f, err = s.place(ctx, t, req.GetStart())
+			f, err = s.frontierAtStart(ctx, t, req.GetStart())
 		}
 	}
 	if err == nil && len(req.GetDelivered()) > 0 {
@@ -460,20 +460,20 @@ func (s *Service) GetCursor(ctx context.Context, req *v1.GetCursorRequest) (*v1.
 
 // Subscribe streams pages, and heartbeats while there is nothing. It ends with an error that says why; the last cursor resumes it.
 func (s *Service) Subscribe(ctx context.Context, req *v1.SubscribeRequest, stream malachiv1connect.FetchServiceSubscribeServerStream) error {
-	r, err := s.check(ctx, &v1.FetchRequest{
+	r, err := s.parseRequest(ctx, &v1.FetchRequest{
 		Encoding: req.GetEncoding(), MaxRecords: req.GetMaxRecords(), MaxBytes: req.GetMaxBytes(), FailOnGap: req.GetFailOnGap(),
 	})
 	if err != nil {
 		return err
 	}
-	beat, err := limited("heartbeat_ms", req.GetHeartbeatMs(), int(defaultHeartbeat/time.Millisecond), int(maxWait/time.Millisecond))
+	beat, err := parseLimit("heartbeat_ms", req.GetHeartbeatMs(), int(defaultHeartbeat/time.Millisecond), int(maxWait/time.Millisecond))
 	if err != nil {
 		return err
 	}
 	if r.wait = time.Duration(beat) * time.Millisecond; r.wait < minHeartbeat {
 		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "heartbeat_ms %d: want at least %d", beat, minHeartbeat/time.Millisecond)
 	}
-	t, f, err := s.begin(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
+	t, f, err := s.resolveStart(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
 	if err != nil {
 		return err
 	}
@@ -481,7 +481,7 @@ func (s *Service) Subscribe(ctx context.Context, req *v1.SubscribeRequest, strea
 	first := r
 	first.wait = 0
 	for next := first; ; next = r {
-		page, err := s.page(ctx, t, &f, next)
+		page, err := s.fetchPage(ctx, t, &f, next)
 		if err != nil {
 			return err
 		}
@@ -489,7 +489,7 @@ func (s *Service) Subscribe(ctx context.Context, req *v1.SubscribeRequest, strea
 		if err := stream.Send(&v1.SubscribeResponse{Page: page, Heartbeat: idle}); err != nil {
 			return err
 		}
-		rpc.Sent(ctx)
+		rpc.ReleaseScratch(ctx)
 		select {
 		case <-s.deps.Closing:
 			return rpc.Fail(v1.Reason_SHUTTING_DOWN, nil, "the broker is shutting down; resume from the last cursor")

@@ -228,7 +228,7 @@ func TestOneBrokerIsWaitedForOnce(t *testing.T) {
 	})
 }
 
-func TestWaitOverARoll(t *testing.T) {
+func TestSegmentRollDoesNotAffectLongPoll(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFakes(t)
 		began := time.Now()
@@ -246,7 +246,7 @@ func TestWaitOverARoll(t *testing.T) {
 }
 
 // The error is final only if the current metadata still has the object and no replica can return.
-func TestMissingObjectIsTold(t *testing.T) {
+func TestMissingObjectIsFinalError(t *testing.T) {
 	inv.Covers(t, "INV-C3")
 	with := func(t *testing.T, attempt uint32) *fakes {
 		f := newFakes(t)
@@ -342,7 +342,7 @@ func TestTailIsClaimedOnlyWhenKnown(t *testing.T) {
 	})
 }
 
-func TestCursorOfRangesNotHeardOf(t *testing.T) {
+func TestCursorWorksOnBrokerBehindSplit(t *testing.T) {
 	f := newFakes(t)
 	before := f.topic
 	f.apply(t, &metadata.ReplaceRanges{TopicName: "t", Topic: only.Range.Topic, Ranges: []storage.RangeID{only.Range}, Seals: []*metadata.SealSegment{{
@@ -362,7 +362,7 @@ func TestCursorOfRangesNotHeardOf(t *testing.T) {
 	}
 }
 
-func TestLatestIsOfTheRecordAsItIsNow(t *testing.T) {
+func TestLatestUsesCurrentMetadata(t *testing.T) {
 	inv.Covers(t, "INV-C13")
 	f := newFakes(t)
 	f.fresh = f.topic
@@ -380,7 +380,7 @@ func TestLatestIsOfTheRecordAsItIsNow(t *testing.T) {
 }
 
 // Uncommitted records on the primary may be discarded and their offsets reused.
-func TestTimeBehindWhatIsNotCommitted(t *testing.T) {
+func TestTimeSeekStopsAtCommittedEnd(t *testing.T) {
 	f := newFakes(t)
 	f.add(t, 3)
 	f.add(t, 3)
@@ -456,7 +456,7 @@ func TestPagesCutBatches(t *testing.T) {
 }
 
 // Records before the corrupt batch are delivered first.
-func TestDamageIsTold(t *testing.T) {
+func TestCorruptBatchIsReported(t *testing.T) {
 	f := newFakes(t)
 	f.add(t, 1)
 	f.committed, f.written = 1, 1
@@ -498,7 +498,7 @@ func TestWaitingReaderMakesNoCalls(t *testing.T) {
 }
 
 // Pages are limited by build time and memory, but always have at least one record.
-func TestPagesOfJSON(t *testing.T) {
+func TestJSONPagesAreBounded(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	f := newFakes(t)
 	const records = 5
@@ -537,13 +537,13 @@ func TestPageEndsInTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
-		b := newBuilder(ctx, request{encoding: v1.Encoding_TEXT, records: 10, bytes: 10})
+		b := newPageBuilder(ctx, request{encoding: v1.Encoding_TEXT, records: 10, bytes: 10})
 		for _, c := range []struct {
 			after time.Duration
 			takes bool
 		}{{6 * time.Second, true}, {0, false}} {
 			<-time.After(c.after)
-			if ok, err := b.room(&batch.Record{}); ok != c.takes || err != nil {
+			if ok, err := b.reserveRecord(&batch.Record{}); ok != c.takes || err != nil {
 				t.Errorf("with %d records, %v: %v", b.records, ok, err)
 			}
 			b.records++
@@ -555,7 +555,7 @@ func TestPageEndsInTime(t *testing.T) {
 }
 
 // The fetch ignores later records and does not wait at the end.
-func TestEndOfAReader(t *testing.T) {
+func TestFetchStopsAtRequestedEnd(t *testing.T) {
 	f := newFakes(t)
 	f.add(t, 4)
 	f.committed, f.written = 4, 4

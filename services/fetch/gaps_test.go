@@ -20,7 +20,7 @@ import (
 var only = storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1}}}
 
 // With fail_on_gap, the consumer gets an error instead and its cursor does not move.
-func TestLossIsToldOnce(t *testing.T) {
+func TestLossIsReportedOnce(t *testing.T) {
 	inv.Covers(t, "INV-C4")
 	f := newFakes(t)
 	f.add(t, 4)
@@ -92,7 +92,7 @@ func TestLostBatchesAreOneGap(t *testing.T) {
 	}
 }
 
-func TestLostPlacesAreToldAtOnce(t *testing.T) {
+func TestLossIsSkippedBeforeRepair(t *testing.T) {
 	inv.Covers(t, "INV-C4")
 	f := newFakes(t)
 	f.add(t, 4)
@@ -135,7 +135,7 @@ func TestTimeBeforeAllRecords(t *testing.T) {
 }
 
 // This holds before and after the replicas are repaired.
-func TestTimeOfALoss(t *testing.T) {
+func TestTimeSeekReportsLoss(t *testing.T) {
 	inv.Covers(t, "INV-C4")
 	f := newFakes(t)
 	f.apply(t, &metadata.SealSegment{TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 20, DataBytes: 5000, Digest: 1,
@@ -171,7 +171,7 @@ func TestTimeOfALoss(t *testing.T) {
 }
 
 // Retention causes a gap only for a consumer that fell behind.
-func TestEarliestIsWhatIsKept(t *testing.T) {
+func TestEarliestStartReportsNoGap(t *testing.T) {
 	f := newFakes(t)
 	f.add(t, 4)
 	f.apply(t, &metadata.SealSegment{TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 4, DataBytes: 500, Digest: 1,

@@ -14,8 +14,8 @@ import (
 // Part customizes a fetch for a consumer group member, which reads part of a topic.
 type Part struct {
 	// Wake is signaled when the assignment may have changed. If Changed then returns true, the long poll ends.
-	Wake <-chan struct{}
-	Over func() bool
+	Wake    <-chan struct{}
+	Changed func() bool
 	// Cursor encodes a frontier as the response's cursor.
 	Cursor func(frontier.Frontier) (string, error)
 	// End, if not nil, is where reading stops.
@@ -26,32 +26,32 @@ type Part struct {
 
 // Page returns a page of a part of a topic, from f on.
 func (s *Service) Page(ctx context.Context, t *metadata.Topic, f frontier.Frontier, req *v1.FetchRequest, part Part) (*v1.FetchResponse, error) {
-	r, err := s.check(ctx, req)
+	r, err := s.parseRequest(ctx, req)
 	if err != nil {
 		return nil, err
 	}
 	r.part = part
 	r.end = part.End
-	return s.page(ctx, t, &f, r)
+	return s.fetchPage(ctx, t, &f, r)
 }
 
-// Checked checks a request's limits and encoding.
-func (s *Service) Checked(ctx context.Context, req *v1.FetchRequest) error {
-	_, err := s.check(ctx, req)
+// ValidateRequest checks a request's limits and encoding.
+func (s *Service) ValidateRequest(ctx context.Context, req *v1.FetchRequest) error {
+	_, err := s.parseRequest(ctx, req)
 	return err
 }
 
-// Place resolves a cursor, or else a start position, to a frontier.
-func (s *Service) Place(ctx context.Context, topic, cursor string, start *v1.StartPosition) (*metadata.Topic, frontier.Frontier, error) {
-	return s.begin(ctx, topic, cursor, start)
+// ResolveStart resolves a cursor, or else a start position, to a frontier.
+func (s *Service) ResolveStart(ctx context.Context, topic, cursor string, start *v1.StartPosition) (*metadata.Topic, frontier.Frontier, error) {
+	return s.resolveStart(ctx, topic, cursor, start)
 }
 
-// Delivered advances f by the records delivered from the page that follows it.
-func (s *Service) Delivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) error {
+// AdvanceByDelivered advances f by the records delivered from the page that follows it.
+func (s *Service) AdvanceByDelivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) error {
 	if len(had) == 0 {
 		return nil
 	}
-	return badCursor(delivered(t, f, had))
+	return badCursor(advanceByDelivered(t, f, had))
 }
 
 // BadCursor attaches the API Reason to a cursor error.
@@ -68,7 +68,7 @@ func (s *Service) ParseCursor(t *metadata.Topic, cursor string) (frontier.Fronti
 func (s *Service) IsAtEnd(ctx context.Context, t *metadata.Topic, f frontier.Frontier, end *frontier.Frontier) bool {
 	f.Resolve(metadata.Lineage{Topic: t})
 	if end != nil {
-		return (&request{end: end}).reached(t, &f)
+		return (&request{end: end}).reachedEnd(t, &f)
 	}
 	tail, known := s.atTail(ctx, t, &f)
 	return tail && known
@@ -93,7 +93,7 @@ func (s *Service) CheckOffsets(
 		if r.Open != nil {
 			var err error
 			if end, err = s.deps.Replicas.Committed(ctx, r.Open); err != nil {
-				return s.blocked(r, err)
+				return s.asBlockedError(r, err)
 			}
 		}
 		if err := s.checkEnd(ctx, t, &f, &p, end); err != nil {
@@ -103,8 +103,8 @@ func (s *Service) CheckOffsets(
 	return nil
 }
 
-// Next returns the append time of the next record after f, or the zero time if there is none.
-func (s *Service) Next(ctx context.Context, t *metadata.Topic, f frontier.Frontier) (time.Time, error) {
+// NextAppendTime returns the append time of the next record after f, or the zero time if there is none.
+func (s *Service) NextAppendTime(ctx context.Context, t *metadata.Topic, f frontier.Frontier) (time.Time, error) {
 	part := Part{Uncounted: true, Cursor: func(at frontier.Frontier) (string, error) {
 		f = at
 		return "", nil

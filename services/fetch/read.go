@@ -20,7 +20,7 @@ import (
 	"github.com/malachilog/malachi/tiering/coldread"
 )
 
-func encoding(ctx context.Context, e v1.Encoding) v1.Encoding {
+func resolveEncoding(ctx context.Context, e v1.Encoding) v1.Encoding {
 	if e != v1.Encoding_ENCODING_UNSPECIFIED {
 		return e
 	}
@@ -37,18 +37,18 @@ func codecOf(ctx context.Context) string {
 	return ""
 }
 
-// place resolves a start position. For the latest position, t must come from a linearizable read.
-func (s *Service) place(ctx context.Context, t *metadata.Topic, start *v1.StartPosition) (frontier.Frontier, error) {
+// frontierAtStart resolves a start position. For the latest position, t must come from a linearizable read.
+func (s *Service) frontierAtStart(ctx context.Context, t *metadata.Topic, start *v1.StartPosition) (frontier.Frontier, error) {
 	f := metadata.Lineage{Topic: t}.Beginning()
 	var err error
 	switch at := start.GetTime(); {
 	case at != nil && at.CheckValid() != nil:
 		return f, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "start time is not a valid timestamp")
 	case s.meansLatest(start):
-		f, err = s.latest(ctx, t)
+		f, err = s.latestFrontier(ctx, t)
 	case at != nil && at.GetSeconds() >= 0: // earlier times mean the oldest record, and may overflow storage.Time
-		for moved := true; moved && err == nil; moved = kept(t, &f) { // continue in the children of ranges that ended earlier
-			err = s.seek(ctx, t, &f, storage.Time(at.AsTime().UnixNano()))
+		for moved := true; moved && err == nil; moved = skipExpired(t, &f) { // continue in the children of ranges that ended earlier
+			err = s.seekTime(ctx, t, &f, storage.Time(at.AsTime().UnixNano()))
 		}
 	}
 	if err != nil {
@@ -57,7 +57,7 @@ func (s *Service) place(ctx context.Context, t *metadata.Topic, start *v1.StartP
 	if err := f.Check(); err != nil {
 		return f, fmt.Errorf("start of topic %s: %w", t.Name, err)
 	}
-	kept(t, &f)
+	skipExpired(t, &f)
 	return f, nil
 }
 
@@ -65,8 +65,8 @@ func (s *Service) meansLatest(start *v1.StartPosition) bool {
 	return start.GetLatest() || start.GetTime().AsTime().After(s.deps.Now())
 }
 
-// kept moves a new start position past data that retention deleted, which is not a gap for a new consumer. It reports whether that entered other ranges.
-func kept(t *metadata.Topic, f *frontier.Frontier) (moved bool) {
+// skipExpired moves a new start position past data that retention deleted, which is not a gap for a new consumer. It reports whether that entered other ranges.
+func skipExpired(t *metadata.Topic, f *frontier.Frontier) (moved bool) {
 	for {
 		for i := range f.Positions {
 			if r := t.Range(f.Positions[i].Range); r != nil {
@@ -80,8 +80,8 @@ func kept(t *metadata.Topic, f *frontier.Frontier) (moved bool) {
 	}
 }
 
-// latest is the end of everything acknowledged before the call. It fails unless every range responds.
-func (s *Service) latest(ctx context.Context, t *metadata.Topic) (frontier.Frontier, error) {
+// latestFrontier is the end of everything acknowledged before the call. It fails unless every range responds.
+func (s *Service) latestFrontier(ctx context.Context, t *metadata.Topic) (frontier.Frontier, error) {
 	f := frontier.Frontier{Topic: t.UID}
 	for _, r := range t.Owners() {
 		end, err := s.readEnd(ctx, r)
@@ -93,12 +93,12 @@ func (s *Service) latest(ctx context.Context, t *metadata.Topic) (frontier.Front
 	return f, nil
 }
 
-// seek moves each position to the first record appended at or after a time. Append times never fall within a range.
-func (s *Service) seek(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, at storage.Time) error {
+// seekTime moves each position to the first record appended at or after a time. Append times never fall within a range.
+func (s *Service) seekTime(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, at storage.Time) error {
 	for i := range f.Positions {
 		r := t.Range(f.Positions[i].Range)
 		if err := s.seekRange(ctx, t, r, &f.Positions[i], at); err != nil {
-			return s.blocked(r, err)
+			return s.asBlockedError(r, err)
 		}
 	}
 	return nil
@@ -131,7 +131,7 @@ func (s *Service) seekRange(ctx context.Context, t *metadata.Topic, r *metadata.
 		}
 		o, err := s.offsetAt(ctx, seg, at)
 		if err != nil {
-			return s.missing(ctx, t, seg, err)
+			return s.confirmMissingObject(ctx, t, seg, err)
 		}
 		p.Offset = min(o, most) // uncommitted records may be discarded and their offsets reused
 		if seg.State == metadata.SegmentOpen || seg.End.Holds(o) {
@@ -154,8 +154,8 @@ func (s *Service) offsetAt(ctx context.Context, seg *metadata.Segment, at storag
 	return o, err
 }
 
-// missing rereads the metadata after a missing-object error. If the segment is unchanged, it returns a non-retryable DATA_CORRUPT; otherwise it returns err.
-func (s *Service) missing(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, err error) error {
+// confirmMissingObject rereads the metadata after a missing-object error. If the segment is unchanged, it returns a non-retryable DATA_CORRUPT; otherwise it returns err.
+func (s *Service) confirmMissingObject(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, err error) error {
 	var gone *coldread.Missing
 	if !errors.As(err, &gone) || errors.Is(err, storage.ErrUnavailable) {
 		return err
@@ -177,8 +177,8 @@ func (s *Service) missing(ctx context.Context, t *metadata.Topic, seg *metadata.
 		"segment %s cannot be read: object %q is missing from its bucket %s, and no broker has a readable replica", seg.ID, gone.Key, seg.Object.Bucket)
 }
 
-// blocked converts a transient read error to RANGE_BLOCKED with an explanation.
-func (s *Service) blocked(r *metadata.Range, err error) error {
+// asBlockedError converts a transient read error to RANGE_BLOCKED with an explanation.
+func (s *Service) asBlockedError(r *metadata.Range, err error) error {
 	for _, e := range []error{storage.ErrStaleRoute, storage.ErrStaleBoot, storage.ErrUnknownSegment, storage.ErrFenced, storage.ErrUnavailable} {
 		if errors.Is(err, e) {
 			why := s.deps.Blocked(r.ID)
@@ -187,60 +187,60 @@ func (s *Service) blocked(r *metadata.Range, err error) error {
 			} else if why == "" {
 				why = "its open segment is being sealed, or its replicas are unreachable"
 			}
-			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: fmt.Sprintf("range %s cannot be read now: %s", r.ID, why), Retry: lookAgain / 10, Cause: err}
+			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: fmt.Sprintf("range %s cannot be read now: %s", r.ID, why), Retry: pollInterval / 10, Cause: err}
 		}
 	}
 	return err
 }
 
-// builder fills a page.
-type builder struct {
-	req     request
-	began   time.Time
-	until   time.Time             // the call's deadline; zero: none
-	hold    func(values int) bool // takes memory for json payloads
-	alloc   func(n int) []byte    // the call's scratch memory
-	out     *v1.FetchResponse
-	first   []byte // the first batch that has records on it
-	records int
-	bytes   int
-	binary  bool // the response is binary protobuf
-	encoded int  // bytes of the records with json payloads in it
-	values  int  // of json payloads, at most
-	ended   bool // there is no room or time for more
-	moved   bool
-	grown   bool                       // skip open segments without new data
-	silent  map[storage.BrokerID]error // primaries that timed out for this page
-	told    frontier.Position          // position after the last reported lost span
+// pageBuilder fills a page.
+type pageBuilder struct {
+	req           request
+	began         time.Time
+	deadline      time.Time             // the call's deadline; zero: none
+	reserveValues func(values int) bool // takes memory for json payloads
+	alloc         func(n int) []byte    // the call's scratch memory
+	out           *v1.FetchResponse
+	first         []byte // the first batch that has records on it
+	records       int
+	bytes         int
+	binary        bool // the response is binary protobuf
+	encoded       int  // bytes of the records with json payloads in it
+	values        int  // of json payloads, at most
+	ended         bool // there is no room or time for more
+	moved         bool
+	onlyGrown     bool                       // skip open segments without new data
+	unresponsive  map[storage.BrokerID]error // primaries that timed out for this page
+	lastGapEnd    frontier.Position          // position after the last reported lost span
 }
 
-func newBuilder(ctx context.Context, r request) *builder {
+func newPageBuilder(ctx context.Context, r request) *pageBuilder {
 	until, _ := ctx.Deadline()
-	return &builder{
-		req: r, began: time.Now(), until: until, out: &v1.FetchResponse{}, binary: codecOf(ctx) == connect.CodecNameProto,
-		alloc: func(n int) []byte { return rpc.Scratch(ctx, n) }, hold: func(values int) bool { return rpc.HoldValues(ctx, values) },
+	return &pageBuilder{
+		req: r, began: time.Now(), deadline: until, out: &v1.FetchResponse{}, binary: codecOf(ctx) == connect.CodecNameProto,
+		alloc: func(n int) []byte { return rpc.Scratch(ctx, n) }, reserveValues: func(values int) bool { return rpc.ReserveValues(ctx, values) },
 	}
 }
 
-func (b *builder) empty() bool {
+func (b *pageBuilder) empty() bool {
 	return len(b.out.Records) == 0 && len(b.out.Batches) == 0 && len(b.out.Gaps) == 0 && !b.moved
 }
 
-func (b *builder) full() bool {
+func (b *pageBuilder) full() bool {
 	return b.ended || b.records >= b.req.records || max(b.bytes, b.encoded) >= b.req.bytes
 }
 
-// room reports whether there is time and memory for one more record, and reserves the memory. The first record needs only memory.
-func (b *builder) room(r *batch.Record) (bool, error) {
+// reserveRecord reports whether there is time and memory for one more record, and reserves the memory. The first record needs only memory.
+func (b *pageBuilder) reserveRecord(r *batch.Record) (bool, error) {
 	values := 0
 	if b.req.encoding == v1.Encoding_JSON {
 		values = rpc.JSONValues(r)
 	}
 	if b.records > 0 {
-		late := !b.until.IsZero() && time.Until(b.until) < time.Since(b.began) // encoding takes about as long as building did
+		late := !b.deadline.IsZero() && time.Until(b.deadline) < time.Since(b.began) // encoding takes about as long as building did
 		b.ended = late || b.values+values > maxValues
 	}
-	if !b.ended && !b.hold(values) {
+	if !b.ended && !b.reserveValues(values) {
 		if b.ended = b.records > 0; !b.ended {
 			return false, fmt.Errorf("no memory for a response with %d JSON values: %w", values, storage.ErrOverloaded)
 		}
@@ -249,10 +249,10 @@ func (b *builder) room(r *batch.Record) (bool, error) {
 	return !b.ended, nil
 }
 
-// read fills the page in one round-robin pass over the positions. The next page starts after the last range that had data, so none starves. blocked explains a range that could not be read; the page is still valid.
-func (s *Service) read(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *builder) (blocked, err error) {
+// readRanges fills the page in one round-robin pass over the positions. The next page starts after the last range that had data, so none starves. blocked explains a range that could not be read; the page is still valid.
+func (s *Service) readRanges(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) (blocked, err error) {
 	told := len(b.out.Gaps)
-	if err := b.tellRestored(t, f); err != nil {
+	if err := b.reportRestoreGaps(t, f); err != nil {
 		return nil, err
 	}
 	if moved := f.Resolve(metadata.Lineage{Topic: t}) || len(b.out.Gaps) > told; moved {
@@ -285,16 +285,16 @@ func (s *Service) read(ctx context.Context, t *metadata.Topic, f *frontier.Front
 	return blocked, nil
 }
 
-// errBehind means that committed records have not been applied to the segment file yet.
-var errBehind = errors.New("committed records are not readable yet")
+// errNotApplied means that committed records have not been applied to the segment file yet.
+var errNotApplied = errors.New("committed records are not readable yet")
 
 // readPosition adds what one range has from p on, segment by segment.
-func (s *Service) readPosition(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, p *frontier.Position, b *builder) error {
+func (s *Service) readPosition(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, p *frontier.Position, b *pageBuilder) error {
 	r := t.Range(p.Range)
 	if r == nil {
 		return badCursor(fmt.Errorf("range %s: %w", p.Range, frontier.ErrUnknownRange))
 	}
-	end := b.req.bound(t, *p)
+	end := b.req.endOffset(t, *p)
 	if p.Offset < min(r.Start, end) {
 		if b.req.failOnGap {
 			return rpc.Fail(v1.Reason_DATA_TRIMMED, map[string]string{"range": r.ID.String()}, "%d offsets of range %s were removed by retention", r.Start-p.Offset, r.ID)
@@ -309,37 +309,37 @@ func (s *Service) readPosition(ctx context.Context, t *metadata.Topic, f *fronti
 			return s.checkEnd(ctx, t, f, p, r.SealedEnd)
 		}
 		if seg.Loss() != nil && p.Offset >= seg.Loss().From {
-			if err := b.lost(r, seg, p); err != nil {
+			if err := b.skipLostTail(r, seg, p); err != nil {
 				return err
 			}
 			continue
 		}
 		if seg.Loss() != nil { // the replicas and object may not have the placeholder batch yet
 			if place, ok := seg.Loss().At(p.Offset); ok {
-				if err := b.lostPlace(storage.EndAfter(place.Base, uint64(place.Records)), p); err != nil {
+				if err := b.skipLostSpan(storage.EndAfter(place.Base, uint64(place.Records)), p); err != nil {
 					return err
 				}
 				continue
 			}
 		}
-		if b.grown && seg.State == metadata.SegmentOpen && !s.deps.Replicas.Grown(seg, p.Offset) {
+		if b.onlyGrown && seg.State == metadata.SegmentOpen && !s.deps.Replicas.Grown(seg, p.Offset) {
 			return nil
 		}
 		got, limit, err := b.readAt(ctx, s.deps.Replicas, seg, p.Offset)
 		if err != nil {
-			return s.blocked(r, fmt.Errorf("fetch from topic %s: %w", t.Name, s.missing(ctx, t, seg, err)))
+			return s.asBlockedError(r, fmt.Errorf("fetch from topic %s: %w", t.Name, s.confirmMissingObject(ctx, t, seg, err)))
 		}
 		if !limit.Holds(p.Offset) {
 			return s.checkEnd(ctx, t, f, p, limit)
 		}
 		if len(got) == 0 { // committed but not yet applied; the watch will wake the fetch
-			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: fmt.Sprintf("range %s", r.ID), Retry: lookAgain / 10, Cause: errBehind}
+			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: fmt.Sprintf("range %s", r.ID), Retry: pollInterval / 10, Cause: errNotApplied}
 		}
 		for _, e := range got {
 			if b.full() || e.Header.Base >= end {
 				return nil
 			}
-			if err := b.add(&e, p); err != nil {
+			if err := b.addBatch(&e, p); err != nil {
 				return fmt.Errorf("fetch from topic %s, range %s, offset %d: %w", t.Name, r.ID, e.Header.Base, err)
 			}
 		}
@@ -348,26 +348,26 @@ func (s *Service) readPosition(ctx context.Context, t *metadata.Topic, f *fronti
 }
 
 // readAt reads a segment, skipping primaries that already timed out so that they delay other ranges only once.
-func (b *builder) readAt(ctx context.Context, from Replicas, seg *metadata.Segment, at storage.Offset) ([]reader.Batch, storage.End, error) {
+func (b *pageBuilder) readAt(ctx context.Context, from Replicas, seg *metadata.Segment, at storage.Offset) ([]reader.Batch, storage.End, error) {
 	if seg.State != metadata.SegmentOpen { // any replica can serve it
 		return from.Read(ctx, seg, at, b.req.bytes-b.bytes, b.alloc)
 	}
-	if err := b.silent[seg.Primary()]; err != nil {
+	if err := b.unresponsive[seg.Primary()]; err != nil {
 		return nil, 0, err
 	}
 	began := time.Now()
 	got, limit, err := from.Read(ctx, seg, at, b.req.bytes-b.bytes, b.alloc)
-	if errors.Is(err, storage.ErrUnavailable) && time.Since(began) >= silentAfter {
-		if b.silent == nil {
-			b.silent = map[storage.BrokerID]error{}
+	if errors.Is(err, storage.ErrUnavailable) && time.Since(began) >= unresponsiveAfter {
+		if b.unresponsive == nil {
+			b.unresponsive = map[storage.BrokerID]error{}
 		}
-		b.silent[seg.Primary()] = err
+		b.unresponsive[seg.Primary()] = err
 	}
 	return got, limit, err
 }
 
-// lost reports the lost remainder of a segment as a gap and moves p past it.
-func (b *builder) lost(r *metadata.Range, seg *metadata.Segment, p *frontier.Position) error {
+// skipLostTail reports the lost remainder of a segment as a gap and moves p past it.
+func (b *pageBuilder) skipLostTail(r *metadata.Range, seg *metadata.Segment, p *frontier.Position) error {
 	gap := &v1.Gap{Kind: v1.Gap_LOST, Range: r.ID.String()}
 	many := "an unknown number of"
 	if seg.LossKnown() {
@@ -382,31 +382,31 @@ func (b *builder) lost(r *metadata.Range, seg *metadata.Segment, p *frontier.Pos
 	return nil
 }
 
-// lostPlace reports the offsets from p to end as lost and moves p there. Adjacent spans merge into one gap.
-func (b *builder) lostPlace(end storage.End, p *frontier.Position) error {
+// skipLostSpan reports the offsets from p to end as lost and moves p there. Adjacent spans merge into one gap.
+func (b *pageBuilder) skipLostSpan(end storage.End, p *frontier.Position) error {
 	n := uint64(end.Next() - p.Offset)
 	if b.req.failOnGap {
 		return rpc.Fail(v1.Reason_DATA_LOST, map[string]string{"range": p.Range.String()}, "%d offsets of range %s were lost", n, p.Range)
 	}
-	if b.told == *p {
+	if b.lastGapEnd == *p {
 		n += b.out.Gaps[len(b.out.Gaps)-1].GetOffsets()
 		b.out.Gaps = b.out.Gaps[:len(b.out.Gaps)-1]
 	}
 	b.out.Gaps = append(b.out.Gaps, &v1.Gap{Kind: v1.Gap_LOST, Offsets: &n, Range: p.Range.String()})
 	p.Offset = end.Next()
-	b.told = *p
+	b.lastGapEnd = *p
 	return nil
 }
 
-// add puts one batch on the page, from p.Offset on, and moves p. A batch is cut between records where the page is full, except in RAW.
-func (b *builder) add(e *reader.Batch, p *frontier.Position) error {
+// addBatch puts one batch on the page, from p.Offset on, and moves p. A batch is cut between records where the page is full, except in RAW.
+func (b *pageBuilder) addBatch(e *reader.Batch, p *frontier.Position) error {
 	h := &e.Header
 	skip := uint32(0)
 	if p.Offset > h.Base {
 		skip = uint32(p.Offset - h.Base)
 	}
 	if h.Kind == batch.KindLost {
-		return b.lostPlace(h.End(), p)
+		return b.skipLostSpan(h.End(), p)
 	}
 	if h.Kind == batch.KindControl {
 		p.Offset, b.moved = h.End().Next(), true
@@ -433,7 +433,7 @@ func (b *builder) add(e *reader.Batch, p *frontier.Position) error {
 		if i < skip {
 			continue
 		}
-		if ok, err := b.room(&r); !ok {
+		if ok, err := b.reserveRecord(&r); !ok {
 			return err
 		}
 		rec := rpc.RecordTo(&r, h.AppendTime, b.req.encoding)

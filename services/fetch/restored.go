@@ -12,8 +12,8 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// tellRestored reports a gap of unknown size for each position past the restored data, and moves it to where the topic continues.
-func (b *builder) tellRestored(t *metadata.Topic, f *frontier.Frontier) error {
+// reportRestoreGaps reports a gap of unknown size for each position past the restored data, and moves it to where the topic continues.
+func (b *pageBuilder) reportRestoreGaps(t *metadata.Topic, f *frontier.Frontier) error {
 	for i := 0; i < len(f.Positions); i++ {
 		p := f.Positions[i]
 		r := t.Range(p.Range)
@@ -24,7 +24,7 @@ func (b *builder) tellRestored(t *metadata.Topic, f *frontier.Frontier) error {
 			return o.State == metadata.RangeSealing && o.Slice.Overlaps(p.Slice)
 		}) {
 			text := fmt.Sprintf("range %s is being sealed after a cluster recovery", p.Range)
-			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: text, Retry: lookAgain / 10}
+			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: text, Retry: pollInterval / 10}
 		}
 		if b.req.failOnGap {
 			return rpc.Fail(v1.Reason_DATA_LOST, map[string]string{"range": p.Range.String()}, "data of range %s at offset %d was lost before the topic was restored", p.Range, p.Offset)
@@ -34,7 +34,7 @@ func (b *builder) tellRestored(t *metadata.Topic, f *frontier.Frontier) error {
 			f.Positions[i].Offset = r.SealedEnd.Next()
 			continue
 		}
-		goesOn := resumed(t, p)
+		goesOn := resumePositions(t, p)
 		f.Positions = slices.Replace(f.Positions, i, i+1, goesOn...)
 		i += len(goesOn) - 1
 	}
@@ -42,8 +42,8 @@ func (b *builder) tellRestored(t *metadata.Topic, f *frontier.Frontier) error {
 	return nil
 }
 
-// resumed returns the ends of the restored ranges that overlap p, whose own range was not restored.
-func resumed(t *metadata.Topic, p frontier.Position) (out []frontier.Position) {
+// resumePositions returns the ends of the restored ranges that overlap p, whose own range was not restored.
+func resumePositions(t *metadata.Topic, p frontier.Position) (out []frontier.Position) {
 	gone, _ := metadata.Lineage{Topic: t}.Range(p.Range)
 	for _, id := range gone.Cut {
 		r := t.Range(id)

@@ -12,7 +12,7 @@ import (
 )
 
 // A consumer past the restored data gets one gap and continues on the new timeline. One exactly at the end gets none.
-func TestReaderOfARestoredTopic(t *testing.T) {
+func TestConsumerResumesAfterRestore(t *testing.T) {
 	inv.Covers(t, "INV-C4", "INV-C11", "INV-C12")
 	uid := storage.TopicUID{9}
 	old := storage.RangeID{Topic: uid}
@@ -83,7 +83,7 @@ func TestReaderOfARestoredTopic(t *testing.T) {
 	}
 }
 
-func TestReaderOfATopicRestoredTwice(t *testing.T) {
+func TestConsumerResumesAfterSecondRestore(t *testing.T) {
 	inv.Covers(t, "INV-C11", "INV-C12")
 	uid := storage.TopicUID{9}
 	id := func(line storage.Timeline, seq uint32) storage.RangeID {
@@ -115,7 +115,7 @@ func TestReaderOfATopicRestoredTwice(t *testing.T) {
 	}
 }
 
-func TestTimeBehindARestore(t *testing.T) {
+func TestTimeSeekAfterRestore(t *testing.T) {
 	uid := storage.TopicUID{9}
 	old, next := storage.RangeID{Topic: uid}, storage.RangeID{Topic: uid, Timeline: 77}
 	f := newFakes(t)
@@ -142,7 +142,7 @@ func TestTimeBehindARestore(t *testing.T) {
 }
 
 // Positions in halves that a restore rejoined yield each record once. A cursor with two offsets in one range is rejected.
-func TestRangeIsReadAtOnePlace(t *testing.T) {
+func TestRangeHasOneReadPosition(t *testing.T) {
 	inv.Covers(t, "INV-C9")
 	f := newFakes(t)
 	f.add(t, 3)

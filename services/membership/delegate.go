@@ -10,8 +10,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// rivalAfter is how long after a newer process appears a response from the older one proves that both are running.
-const rivalAfter = time.Second
+// duplicateAfter is how long after a newer process appears a response from the older one proves that both are running.
+const duplicateAfter = time.Second
 
 // delegate implements memberlist's callbacks. Some run under its lock, so they must not call it.
 type delegate Membership
@@ -46,11 +46,11 @@ func (d *delegate) LocalState(bool) []byte { return nil }
 // MergeRemoteState has nothing to merge.
 func (d *delegate) MergeRemoteState([]byte, bool) {}
 
-// admits rejects nodes of other clusters and nodes with invalid metadata.
-func (d *delegate) admits(n *memberlist.Node) error {
-	cluster, id, _, _, err := decode(n.Meta)
+// checkSameCluster rejects nodes of other clusters and nodes with invalid metadata.
+func (d *delegate) checkSameCluster(n *memberlist.Node) error {
+	cluster, id, _, _, err := decodeMeta(n.Meta)
 	if err != nil {
-		if d.told.may("meta "+n.Address(), 10*time.Minute) {
+		if d.logLimiter.allow("meta "+n.Address(), 10*time.Minute) {
 			d.log.Warn("ignoring a gossip peer that is not a compatible broker", "address", n.Address(), "error", err)
 		}
 		return err
@@ -58,7 +58,7 @@ func (d *delegate) admits(n *memberlist.Node) error {
 	if cluster == d.cfg.Cluster {
 		return nil
 	}
-	if d.told.may("cluster "+cluster.String(), 10*time.Minute) {
+	if d.logLimiter.allow("cluster "+cluster.String(), 10*time.Minute) {
 		d.log.Warn("a broker of another cluster gossips with this one and is refused: correct its seeds, or this broker's",
 			"address", n.Address(), "its_cluster", cluster.String(), "its_broker", id.String(), "cluster", d.cfg.Cluster.String())
 	}
@@ -66,7 +66,7 @@ func (d *delegate) admits(n *memberlist.Node) error {
 }
 
 // NotifyAlive rejects nodes of other clusters, including those learned indirectly.
-func (d *delegate) NotifyAlive(n *memberlist.Node) error { return d.admits(n) }
+func (d *delegate) NotifyAlive(n *memberlist.Node) error { return d.checkSameCluster(n) }
 
 // NotifyMerge refuses to exchange members with another cluster.
 func (d *delegate) NotifyMerge(peers []*memberlist.Node) error {
@@ -74,7 +74,7 @@ func (d *delegate) NotifyMerge(peers []*memberlist.Node) error {
 		if n.State != memberlist.StateAlive && n.State != memberlist.StateSuspect {
 			continue
 		}
-		if err := d.admits(n); err != nil {
+		if err := d.checkSameCluster(n); err != nil {
 			return err
 		}
 	}
@@ -83,26 +83,26 @@ func (d *delegate) NotifyMerge(peers []*memberlist.Node) error {
 
 // NotifyJoin adds a process to the view.
 func (d *delegate) NotifyJoin(n *memberlist.Node) {
-	_, id, boot, meta, err := decode(n.Meta)
+	_, id, boot, meta, err := decodeMeta(n.Meta)
 	if err != nil {
 		return
 	}
 	m := (*Membership)(d)
 	d.mu.Lock()
 	now := time.Now()
-	_, before := m.head(id)
+	_, before := m.currentNode(id)
 	p := &node{id: id, boot: boot, meta: meta, gossip: n.Address(), since: now, seen: now}
 	d.nodes[n.Name] = p
-	m.note(p)
+	m.recordAddresses(p)
 	if n.Name != d.name {
 		m.unread = "" // the keys evidently match now
 	}
-	m.announce()
+	m.notifyChanged()
 	d.mu.Unlock()
 	switch {
 	case n.Name == d.name:
 	case id == d.cfg.Self && boot >= d.cfg.Boot: // a stale entry for an earlier process has a lower boot
-		d.rival(id, d.cfg.Boot, d.cfg.Bind, boot, p.gossip)
+		d.logDuplicateBroker(id, d.cfg.Boot, d.cfg.Bind, boot, p.gossip)
 	case before == nil:
 		d.log.Info("broker joined gossip", "broker", id.String(), "boot", uint64(boot), "gossip", p.gossip)
 	}
@@ -110,7 +110,7 @@ func (d *delegate) NotifyJoin(n *memberlist.Node) {
 
 // NotifyUpdate updates a process's metadata.
 func (d *delegate) NotifyUpdate(n *memberlist.Node) {
-	_, id, boot, meta, err := decode(n.Meta)
+	_, id, boot, meta, err := decodeMeta(n.Meta)
 	if err != nil {
 		return
 	}
@@ -122,8 +122,8 @@ func (d *delegate) NotifyUpdate(n *memberlist.Node) {
 		return
 	}
 	p.meta, p.gossip, p.seen = meta, n.Address(), time.Now()
-	m.note(p)
-	m.announce()
+	m.recordAddresses(p)
+	m.notifyChanged()
 }
 
 // NotifyLeave drops a process from the view.
@@ -136,16 +136,16 @@ func (d *delegate) NotifyLeave(n *memberlist.Node) {
 		return
 	}
 	delete(d.nodes, n.Name)
-	_, left := m.head(p.id)
-	switch e := d.book[p.id]; {
+	_, left := m.currentNode(p.id)
+	switch e := d.addressBook[p.id]; {
 	case e == nil:
 	case left == nil:
 		e.gone = time.Now()
 	default: // use the remaining process's addresses, even if a rejected clone had a higher boot
 		e.Boot = 0
-		m.note(left)
+		m.recordAddresses(left)
 	}
-	m.announce()
+	m.notifyChanged()
 	d.mu.Unlock()
 	if left == nil && n.Name != d.name {
 		d.log.Info("broker left gossip", "broker", p.id.String(), "boot", uint64(p.boot), "gossip", p.gossip)
@@ -170,10 +170,10 @@ func (d *delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, pay
 	p.seen = now
 	if len(payload) == 8 && rtt >= 0 {
 		theirs := time.Unix(0, int64(binary.LittleEndian.Uint64(payload)))
-		p.skew, p.skewed = theirs.Sub(now.Add(-rtt/2).Round(0)), true
+		p.skew, p.skewKnown = theirs.Sub(now.Add(-rtt/2).Round(0)), true
 	}
-	name, h := m.head(p.id)
-	rival := h != nil && name != n.Name && now.Sub(h.since) > rivalAfter
+	name, h := m.currentNode(p.id)
+	rival := h != nil && name != n.Name && now.Sub(h.since) > duplicateAfter
 	var boot storage.Boot
 	var at string
 	if rival {
@@ -181,13 +181,13 @@ func (d *delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, pay
 	}
 	d.mu.Unlock()
 	if rival {
-		d.rival(p.id, p.boot, p.gossip, boot, at)
+		d.logDuplicateBroker(p.id, p.boot, p.gossip, boot, at)
 	}
 }
 
-// rival logs an error that two processes share a broker ID.
-func (d *delegate) rival(id storage.BrokerID, boot storage.Boot, at string, otherBoot storage.Boot, otherAt string) {
-	if d.told.may("rival "+id.String(), time.Minute) {
+// logDuplicateBroker logs an error that two processes share a broker ID.
+func (d *delegate) logDuplicateBroker(id storage.BrokerID, boot storage.Boot, at string, otherBoot storage.Boot, otherAt string) {
+	if d.logLimiter.allow("rival "+id.String(), time.Minute) {
 		d.log.Error("two processes run with one broker id; the higher boot takes precedence: stop the other, whose data directory was cloned or rolled back",
 			"broker", id.String(), "boot", uint64(boot), "gossip", at, "other_boot", uint64(otherBoot), "other_gossip", otherAt)
 	}

@@ -4,7 +4,7 @@ package membership
 func (m *Membership) RPCAddresses() (out []string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for _, e := range m.book {
+	for _, e := range m.addressBook {
 		if e.RPC != "" {
 			out = append(out, e.RPC)
 		}

@@ -147,16 +147,16 @@ type Membership struct {
 	name   string
 	opened time.Time
 
-	told rarely
-	poke chan struct{} // signals Run
+	logLimiter logLimiter
+	poke       chan struct{} // signals Run
 
-	mu      sync.Mutex
-	meta    Meta
-	encoded []byte
-	resend  bool // meta is to be sent
-	nodes   map[string]*node
-	book    map[storage.BrokerID]*entry
-	dirty   bool // the book is to be written
+	mu          sync.Mutex
+	meta        Meta
+	encoded     []byte
+	resend      bool // meta is to be sent
+	nodes       map[string]*node
+	addressBook map[storage.BrokerID]*entry
+	dirty       bool // the book is to be written
 	// unread is the last peer whose gossip could not be decrypted.
 	unread   string
 	unreadAt time.Time
@@ -179,7 +179,7 @@ func Open(ctx context.Context, cfg Config, meta Meta, deps Deps) (*Membership, e
 	}
 	m := &Membership{
 		cfg: cfg, deps: deps, log: deps.Logger, meta: meta, opened: time.Now(), poke: make(chan struct{}, 1),
-		nodes: map[string]*node{}, book: map[storage.BrokerID]*entry{}, changed: make(chan struct{}),
+		nodes: map[string]*node{}, addressBook: map[storage.BrokerID]*entry{}, changed: make(chan struct{}),
 	}
 	var nonce [4]byte
 	if _, err := rand.Read(nonce[:]); err != nil {
@@ -187,11 +187,11 @@ func Open(ctx context.Context, cfg Config, meta Meta, deps Deps) (*Membership, e
 	}
 	m.name = fmt.Sprintf("%s-%d-%s", cfg.Self, cfg.Boot, hex.EncodeToString(nonce[:]))
 	var err error
-	if m.encoded, err = m.encode(meta); err != nil {
+	if m.encoded, err = m.encodeMeta(meta); err != nil {
 		return nil, err
 	}
-	m.loadBook()
-	lib, err := m.libraryConfig(ctx)
+	m.loadPeersFile()
+	lib, err := m.memberlistConfig(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -214,7 +214,7 @@ func listenError(bind string, err error) error {
 	return fmt.Errorf("listen for gossip on %s: %w", bind, err)
 }
 
-func (m *Membership) libraryConfig(ctx context.Context) (*memberlist.Config, error) {
+func (m *Membership) memberlistConfig(ctx context.Context) (*memberlist.Config, error) {
 	c := memberlist.DefaultLANConfig()
 	c.Name = m.name
 	c.ProbeInterval, c.ProbeTimeout = probeInterval, probeTimeout
@@ -222,7 +222,7 @@ func (m *Membership) libraryConfig(ctx context.Context) (*memberlist.Config, err
 	c.SuspicionMult, c.SuspicionMaxTimeoutMult = 4, 2
 	c.GossipToTheDeadTime = 30 * time.Second
 	c.RequireNodeNames = false
-	c.Logger = m.libraryLog()
+	c.Logger = m.memberlistLogger()
 	d := (*delegate)(m)
 	c.Delegate, c.Events, c.Alive, c.Merge, c.Ping = d, d, d, d, d
 	host, port, err := resolve(ctx, m.cfg.Bind)
@@ -279,20 +279,20 @@ func (m *Membership) Gossip() string { return m.gossip }
 
 // Update replaces this broker's Meta. While Run is active, peers see it within about a second. On storage.ErrTooLarge nothing changes.
 func (m *Membership) Update(meta Meta) error {
-	b, err := m.encode(meta)
+	b, err := m.encodeMeta(meta)
 	if err != nil {
 		return err
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.meta, m.encoded, m.resend = meta, b, true
-	m.noteSelf()
-	m.announce()
+	m.updateSelf()
+	m.notifyChanged()
 	return nil
 }
 
-// announce wakes Run and all waiters on Changed. Called with mu held.
-func (m *Membership) announce() {
+// notifyChanged wakes Run and all waiters on Changed. Called with mu held.
+func (m *Membership) notifyChanged() {
 	close(m.changed)
 	m.changed = make(chan struct{})
 	m.wake()

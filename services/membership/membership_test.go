@@ -341,14 +341,14 @@ func TestCorrectedKeysAreNotBlamed(t *testing.T) {
 	noLeaks(t)
 	a := open(t, start{id: 1, keys: [][]byte{key(1)}})
 	b := open(t, start{id: 2, keys: [][]byte{key(9)}, seeds: []string{a.Gossip()}})
-	b.until("the key is blamed", func() bool { return b.Unreadable() == a.Gossip() })
+	b.until("the key is blamed", func() bool { return b.KeyMismatch() == a.Gossip() })
 	if err := b.SetKeys([][]byte{key(1)}); err != nil {
 		t.Fatal(err)
 	}
 	b.sees(1, 2)
 	a.kill()
 	b.sees(2)
-	if got := b.Unreadable(); got != "" {
+	if got := b.KeyMismatch(); got != "" {
 		t.Errorf("the gossip of %s is called unreadable: it is dead", got)
 	}
 }
@@ -363,12 +363,12 @@ func TestKeys(t *testing.T) {
 	for _, m := range []*member{wrong, plain} {
 		m.until("the key is told", func() bool { return m.logs.count("level=WARN msg=\"gossip with this address can't be read") == 1 })
 		m.sees(m.cfg.Self)
-		if got := m.Unreadable(); got != a.Gossip() {
+		if got := m.KeyMismatch(); got != a.Gossip() {
 			t.Errorf("a member with the wrong key takes the gossip of %q for unreadable, want %s", got, a.Gossip())
 		}
 	}
 	a.sees(1, 2)
-	if got := a.Unreadable(); got != "" {
+	if got := a.KeyMismatch(); got != "" {
 		t.Errorf("a member that sees another blames its own key, for %s", got)
 	}
 
@@ -415,7 +415,7 @@ func TestKeys(t *testing.T) {
 	}
 }
 
-func TestFewAreLookedForOften(t *testing.T) {
+func TestRejoinBackoffIsCapped(t *testing.T) {
 	m := &Membership{cfg: Config{Rejoin: defaultRejoin}}
 	for of, want := range map[int]time.Duration{0: 4 * time.Second, 1: 4 * time.Second, 4: 8 * time.Second, 100: maxRejoinDelay} {
 		if got := m.longestDelay(of); got != want {
@@ -424,7 +424,7 @@ func TestFewAreLookedForOften(t *testing.T) {
 	}
 }
 
-func TestHalvesFindEachOtherAgain(t *testing.T) {
+func TestPartitionHeals(t *testing.T) {
 	noLeaks(t)
 	common, apart := [][]byte{key(1)}, [][]byte{key(2)}
 	a := open(t, start{id: 1, keys: common})
@@ -457,7 +457,7 @@ func TestHalvesFindEachOtherAgain(t *testing.T) {
 	}
 }
 
-func TestMovedBrokerIsLookedForWhereItIs(t *testing.T) {
+func TestLaterBootReplacesAddresses(t *testing.T) {
 	noLeaks(t)
 	a, b := open(t, start{id: 1}), open(t, start{id: 2, boot: 2})
 	a.Learn(2, 1, "old:1", "old:2", "127.0.0.1:1")
@@ -490,7 +490,7 @@ func TestColdRestartOnOtherPorts(t *testing.T) {
 	last := running[2].Gossip()
 	for _, m := range running {
 		m.until("the file is written", func() bool {
-			b, err := readBook(m.deps.FS, "peers")
+			b, err := readPeersFile(m.deps.FS, "peers")
 			return err == nil && len(b.Peers) == 3
 		})
 	}
@@ -512,7 +512,7 @@ func TestColdRestartOnOtherPorts(t *testing.T) {
 	}
 }
 
-func TestAFileThatCannotBeUsed(t *testing.T) {
+func TestInvalidPeersFileIsIgnored(t *testing.T) {
 	write := func(b []byte) vfs.FS {
 		fs := memfs.New(memfs.Options{})
 		f, err := fs.Create("peers")
@@ -525,7 +525,7 @@ func TestAFileThatCannotBeUsed(t *testing.T) {
 		return fs
 	}
 	good := memfs.New(memfs.Options{})
-	if err := writeBook(good, "peers", bookFile{Format: 1, Cluster: (storage.ClusterID{1}).String(), Peers: map[string]*entry{
+	if err := writePeersFile(good, "peers", peersFile{Format: 1, Cluster: (storage.ClusterID{1}).String(), Peers: map[string]*entry{
 		storage.BrokerID(7).String(): {Raft: "seven:1"}, "nonsense": {Raft: "x"}, storage.BrokerID(8).String(): nil,
 	}}); err != nil {
 		t.Fatal(err)
@@ -553,7 +553,7 @@ func TestAFileThatCannotBeUsed(t *testing.T) {
 		}
 		m.Learn(4, 0, "a:1", "b:1", "c:1")
 		m.until("it is written anew", func() bool {
-			b, err := readBook(fs, "peers")
+			b, err := readPeersFile(fs, "peers")
 			return err == nil && b.Peers[storage.BrokerID(4).String()] != nil
 		})
 	}
@@ -591,7 +591,7 @@ func TestConfigAndMetaAreChecked(t *testing.T) {
 	}
 }
 
-func TestWhoseClockIsWrong(t *testing.T) {
+func TestSkewIsJudgedByMajority(t *testing.T) {
 	for name, c := range map[string]struct {
 		clocks []time.Duration // of brokers 1, 2, ...; the first is this one
 		wrong  []storage.BrokerID
@@ -612,7 +612,7 @@ func TestWhoseClockIsWrong(t *testing.T) {
 		for _, id := range c.wrong {
 			want[id] = true
 		}
-		if got := skewed(clocks, time.Minute); !maps.Equal(got, want) {
+		if got := findSkewed(clocks, time.Minute); !maps.Equal(got, want) {
 			t.Errorf("%s: %v, want %v", name, got, want)
 		}
 	}
@@ -626,7 +626,7 @@ func FuzzMeta(f *testing.F) {
 	}
 	f.Add(b)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		_, id, _, meta, err := decode(b)
+		_, id, _, meta, err := decodeMeta(b)
 		if err == nil && (id == 0 || len(b) > maxMeta || len(meta.Attributes) > maxMeta) {
 			t.Fatalf("%x was taken", b)
 		}

@@ -76,7 +76,7 @@ func watch(t *testing.T, o *others, f func(t *testing.T, p *Presence)) {
 	synctest.Test(t, func(t *testing.T) {
 		o.lost, o.answer, o.asked = map[storage.BrokerID]time.Time{}, map[storage.BrokerID]time.Duration{}, map[storage.BrokerID]int{}
 		p := NewPresence(PresenceDeps{
-			Self: 1, Logger: slog.New(slog.NewTextHandler(&o.logs, nil)), Missed: o.missed, Ask: o.ask,
+			Self: 1, Logger: slog.New(slog.NewTextHandler(&o.logs, nil)), Missed: o.missed, Probe: o.ask,
 			Registered: func() (out []storage.BrokerID) {
 				for i := range o.n {
 					out = append(out, storage.BrokerID(i+1))
@@ -101,7 +101,7 @@ func after(d time.Duration) {
 	synctest.Wait()
 }
 
-func TestGossipAloneMakesNobodyAbsent(t *testing.T) {
+func TestGossipAloneDoesNotMarkBrokerDown(t *testing.T) {
 	inv.Covers(t, "INV-M16")
 	o := &others{n: 3}
 	watch(t, o, func(t *testing.T, p *Presence) {
@@ -127,8 +127,8 @@ func TestGossipAloneMakesNobodyAbsent(t *testing.T) {
 		}
 
 		o.set(func() { delete(o.answer, 2) }) // it ends
-		after(answerHolds + askAgain)
-		if gone := p.Absent(2); gone < answerHolds || gone > answerHolds+2*askAgain {
+		after(responseValidFor + reprobeInterval)
+		if gone := p.Absent(2); gone < responseValidFor || gone > responseValidFor+2*reprobeInterval {
 			t.Errorf("absent for %v: it begins with the last answer", gone)
 		}
 		o.questions(2)
@@ -152,7 +152,7 @@ func TestGossipAloneMakesNobodyAbsent(t *testing.T) {
 }
 
 // Both refusals and timeouts count.
-func TestWhoIsGoneIsAbsent(t *testing.T) {
+func TestFailedProbeMarksBrokerDown(t *testing.T) {
 	o := &others{n: 3}
 	watch(t, o, func(t *testing.T, p *Presence) {
 		o.set(func() { o.lost[2], o.lost[3], o.answer[3] = time.Now().Add(-time.Minute), time.Now(), time.Hour })
@@ -166,8 +166,8 @@ func TestWhoIsGoneIsAbsent(t *testing.T) {
 		if p.Absent(3) > 0 {
 			t.Error("absent before its time for an answer was over")
 		}
-		after(askPatience)
-		if gone := p.Absent(3); gone < askPatience {
+		after(probeRPCTimeout)
+		if gone := p.Absent(3); gone < probeRPCTimeout {
 			t.Errorf("one that does not answer is absent for %v", gone)
 		}
 		after(presenceEvery)
@@ -188,7 +188,7 @@ func TestWhoIsGoneIsAbsent(t *testing.T) {
 }
 
 // Live brokers are still found among many dead ones.
-func TestManyAreAskedFewAtATime(t *testing.T) {
+func TestProbeConcurrencyIsLimited(t *testing.T) {
 	o := &others{n: 100}
 	watch(t, o, func(t *testing.T, p *Presence) {
 		o.set(func() {
@@ -203,20 +203,20 @@ func TestManyAreAskedFewAtATime(t *testing.T) {
 				t.Errorf("broker %d is absent for %v", i, gone)
 			}
 		}
-		if o.most > asksAtOnce || o.most < 2 {
+		if o.most > maxConcurrentProbes || o.most < 2 {
 			t.Errorf("%d questions at once", o.most)
 		}
 	})
 }
 
-func TestStandstillSaysNothing(t *testing.T) {
+func TestLocalPauseInvalidatesProbe(t *testing.T) {
 	p := NewPresence(PresenceDeps{Self: 1, Missed: func(storage.BrokerID) time.Duration { return time.Hour }})
 	p.Absent(2)
 	for _, c := range []struct {
 		took   time.Duration
 		absent bool
-	}{{3 * askPatience, false}, {askPatience, true}} {
-		p.note(2, time.Now().Add(-c.took), errRefused)
+	}{{3 * probeRPCTimeout, false}, {probeRPCTimeout, true}} {
+		p.recordProbe(2, time.Now().Add(-c.took), errRefused)
 		if gone := p.Absent(2); gone > 0 != c.absent {
 			t.Errorf("after a question that failed in %v: absent for %v", c.took, gone)
 		}

@@ -19,8 +19,8 @@ const (
 	maxRejoinDelay = 30 * time.Second
 	seedsEvery     = time.Minute
 	bookEvery      = time.Second
-	// joinAtOnce limits the addresses tried per round. Each can take streamTimeout.
-	joinAtOnce = 4
+	// maxJoinsPerRound limits the addresses tried per round. Each can take streamTimeout.
+	maxJoinsPerRound = 4
 )
 
 // attempt is the backoff state of one address.
@@ -41,12 +41,12 @@ func (m *Membership) Run(ctx context.Context) error {
 		}
 		m.sendMeta()
 		if round || time.Since(lastBook) >= bookEvery {
-			m.saveBook()
+			m.savePeersFile()
 			lastBook = time.Now()
 		}
 		select {
 		case <-ctx.Done():
-			m.saveBook()
+			m.savePeersFile()
 			return m.leave()
 		case <-tick.C:
 			round = true
@@ -59,7 +59,7 @@ func (m *Membership) Run(ctx context.Context) error {
 // rejoin contacts missing brokers and seeds that are due.
 func (m *Membership) rejoin(ctx context.Context, asked map[string]attempt, lastSeeds *time.Time) {
 	now := time.Now()
-	missing, alone, there := m.missing()
+	missing, alone, there := m.missingBrokers()
 	targets := missing
 	if alone || now.Sub(*lastSeeds) >= seedsEvery {
 		*lastSeeds = now
@@ -78,7 +78,7 @@ func (m *Membership) rejoin(ctx context.Context, asked map[string]attempt, lastS
 	var failed []string
 	for _, t := range slices.Compact(targets) {
 		a := asked[t]
-		if ctx.Err() != nil || done == joinAtOnce || now.Before(a.next) {
+		if ctx.Err() != nil || done == maxJoinsPerRound || now.Before(a.next) {
 			break
 		}
 		done++
@@ -93,7 +93,7 @@ func (m *Membership) rejoin(ctx context.Context, asked map[string]attempt, lastS
 		a.next = time.Now().Add(a.delay)
 		asked[t] = a
 	}
-	if _, alone, _ := m.missing(); alone && len(failed) > 0 && ctx.Err() == nil && m.told.may("alone", time.Minute) {
+	if _, alone, _ := m.missingBrokers(); alone && len(failed) > 0 && ctx.Err() == nil && m.logLimiter.allow("alone", time.Minute) {
 		m.log.WarnContext(ctx, "no other broker is found by gossip; retrying", "tried", strings.Join(failed, ", "))
 	}
 }
@@ -103,8 +103,8 @@ func (m *Membership) longestDelay(of int) time.Duration {
 	return min(m.cfg.Rejoin*time.Duration(max(2, of)), maxRejoinDelay)
 }
 
-// missing returns the gossip addresses of known brokers that are down, whether this broker has no peers, and the addresses of live nodes.
-func (m *Membership) missing() (addresses []string, alone bool, there map[string]bool) {
+// missingBrokers returns the gossip addresses of known brokers that are down, whether this broker has no peers, and the addresses of live nodes.
+func (m *Membership) missingBrokers() (addresses []string, alone bool, there map[string]bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	there = map[string]bool{}
@@ -112,11 +112,11 @@ func (m *Membership) missing() (addresses []string, alone bool, there map[string
 		there[n.gossip] = true
 	}
 	alone = true
-	for id, e := range m.book {
+	for id, e := range m.addressBook {
 		if id == m.cfg.Self {
 			continue
 		}
-		if _, n := m.head(id); n != nil {
+		if _, n := m.currentNode(id); n != nil {
 			alone = false
 		} else if e.Gossip != "" {
 			addresses = append(addresses, e.Gossip)
@@ -138,15 +138,15 @@ func (m *Membership) join(ctx context.Context, target string, there map[string]b
 			return err
 		}
 	}
-	for _, ip := range ips[:min(len(ips), joinAtOnce)] {
+	for _, ip := range ips[:min(len(ips), maxJoinsPerRound)] {
 		a := net.JoinHostPort(ip, port)
 		if there[a] {
 			continue
 		}
 		if _, jerr := m.list.Join([]string{a}); jerr != nil {
-			if notOurKey(jerr.Error()) {
-				m.tellKey(a)
-				m.noteUnread(a)
+			if isKeyMismatch(jerr.Error()) {
+				m.logKeyMismatch(a)
+				m.recordKeyMismatch(a)
 			}
 			err = jerr
 			continue
@@ -239,20 +239,20 @@ func checkKeys(keys [][]byte) error {
 	return nil
 }
 
-// notOurKey recognizes memberlist's messages for mismatched encryption.
-func notOurKey(text string) bool {
+// isKeyMismatch recognizes memberlist's messages for mismatched encryption.
+func isKeyMismatch(text string) bool {
 	return containsAny(strings.ToLower(text), "could decrypt", "decrypt packet failed", "unsupported encryption version", "encryption is configured but", "encryption is not configured")
 }
 
-func (m *Membership) noteUnread(at string) {
+func (m *Membership) recordKeyMismatch(at string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.unread, m.unreadAt = at, time.Now()
 }
 
-// Unreadable returns the address of a peer whose gossip cannot be decrypted, if this broker has no peers at all, which suggests that its own keys are wrong. Otherwise it returns "".
-func (m *Membership) Unreadable() string {
-	if _, alone, _ := m.missing(); !alone {
+// KeyMismatch returns the address of a peer whose gossip cannot be decrypted, if this broker has no peers at all, which suggests that its own keys are wrong. Otherwise it returns "".
+func (m *Membership) KeyMismatch() string {
+	if _, alone, _ := m.missingBrokers(); !alone {
 		return ""
 	}
 	m.mu.Lock()
@@ -263,31 +263,31 @@ func (m *Membership) Unreadable() string {
 	return m.unread
 }
 
-func (m *Membership) tellKey(at string) {
+func (m *Membership) logKeyMismatch(at string) {
 	host, _, err := net.SplitHostPort(at)
 	if err != nil {
 		host = at
 	}
-	if m.told.may("key "+host, 10*time.Minute) {
+	if m.logLimiter.allow("key "+host, 10*time.Minute) {
 		m.log.Warn("gossip with this address can't be read: the keys of the two sides differ, or one has none", "address", at)
 	}
 }
 
-// libraryLog forwards memberlist's log at Debug level, except for lines that need an operator.
-func (m *Membership) libraryLog() *log.Logger { return log.New((*libraryLines)(m), "", 0) }
+// memberlistLogger forwards memberlist's log at Debug level, except for lines that need an operator.
+func (m *Membership) memberlistLogger() *log.Logger { return log.New((*memberlistWriter)(m), "", 0) }
 
-type libraryLines Membership
+type memberlistWriter Membership
 
 // Write takes one line.
-func (l *libraryLines) Write(b []byte) (int, error) {
+func (l *memberlistWriter) Write(b []byte) (int, error) {
 	m := (*Membership)(l)
 	text := strings.TrimSpace(string(b))
 	_, from, incoming := strings.Cut(text, "from=")
 	switch {
-	case incoming && notOurKey(text): // join logs outgoing failures
-		m.tellKey(from)
+	case incoming && isKeyMismatch(text): // join logs outgoing failures
+		m.logKeyMismatch(from)
 	case containsAny(text, "UDP probes failed", "without encryption", "queue full"):
-		if m.told.may(class(text), time.Minute) {
+		if m.logLimiter.allow(stripDigits(text), time.Minute) {
 			m.log.Warn("gossip: " + text)
 		}
 	default:
@@ -296,8 +296,8 @@ func (l *libraryLines) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// class derives a rate-limiting key from a log line.
-func class(text string) string {
+// stripDigits derives a rate-limiting key from a log line.
+func stripDigits(text string) string {
 	return strings.Map(func(r rune) rune {
 		if r >= '0' && r <= '9' {
 			return -1
@@ -316,23 +316,23 @@ func oneLine(err error) string {
 	return s[:min(len(s), 200)]
 }
 
-// rarely rate-limits log messages by key. The zero value is ready.
-type rarely struct {
+// logLimiter rate-limits log messages by key. The zero value is ready.
+type logLimiter struct {
 	mu   sync.Mutex
 	last map[string]time.Time
 }
 
-// maxTold bounds the limiter, which resets when it is full.
-const maxTold = 256
+// maxLogKeys bounds the limiter, which resets when it is full.
+const maxLogKeys = 256
 
-func (r *rarely) may(what string, every time.Duration) bool {
+func (r *logLimiter) allow(what string, every time.Duration) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	now := time.Now()
 	if t, ok := r.last[what]; ok && now.Sub(t) < every {
 		return false
 	}
-	if r.last == nil || len(r.last) >= maxTold {
+	if r.last == nil || len(r.last) >= maxLogKeys {
 		r.last = map[string]time.Time{}
 	}
 	r.last[what] = now

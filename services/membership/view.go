@@ -18,14 +18,14 @@ const maxMeta = 512
 
 // node is one process that gossips.
 type node struct {
-	id     storage.BrokerID
-	boot   storage.Boot
-	meta   Meta
-	gossip string
-	since  time.Time // first seen
-	seen   time.Time
-	skew   time.Duration
-	skewed bool // skew was measured
+	id        storage.BrokerID
+	boot      storage.Boot
+	meta      Meta
+	gossip    string
+	since     time.Time // first seen
+	seen      time.Time
+	skew      time.Duration
+	skewKnown bool // skew was measured
 }
 
 // entry holds a broker's last known addresses, from its highest boot.
@@ -40,7 +40,7 @@ type entry struct {
 	returns uint64
 }
 
-func (m *Membership) encode(meta Meta) ([]byte, error) {
+func (m *Membership) encodeMeta(meta Meta) ([]byte, error) {
 	b, err := proto.Marshal(&intrav1.MemberMeta{
 		ClusterId: m.cfg.Cluster[:], Broker: uint64(m.cfg.Self), Boot: uint64(m.cfg.Boot),
 		ApiAddress: meta.API, RpcAddress: meta.RPC, RaftAddress: meta.Raft,
@@ -56,8 +56,8 @@ func (m *Membership) encode(meta Meta) ([]byte, error) {
 	return b, nil
 }
 
-// decode parses a node's untrusted metadata.
-func decode(b []byte) (c storage.ClusterID, id storage.BrokerID, boot storage.Boot, meta Meta, err error) {
+// decodeMeta parses a node's untrusted metadata.
+func decodeMeta(b []byte) (c storage.ClusterID, id storage.BrokerID, boot storage.Boot, meta Meta, err error) {
 	if len(b) > maxMeta {
 		return c, 0, 0, meta, fmt.Errorf("%d bytes of meta: %w", len(b), storage.ErrTooLarge)
 	}
@@ -75,8 +75,8 @@ func decode(b []byte) (c storage.ClusterID, id storage.BrokerID, boot storage.Bo
 	}, nil
 }
 
-// head returns a broker's process with the highest boot, preferring the one seen first. Called with mu held.
-func (m *Membership) head(id storage.BrokerID) (name string, best *node) {
+// currentNode returns a broker's process with the highest boot, preferring the one seen first. Called with mu held.
+func (m *Membership) currentNode(id storage.BrokerID) (name string, best *node) {
 	for k, n := range m.nodes {
 		if n.id != id {
 			continue
@@ -88,32 +88,32 @@ func (m *Membership) head(id storage.BrokerID) (name string, best *node) {
 	return name, best
 }
 
-// noteSelf applies m.meta to this broker's node and entry. Called with mu held.
-func (m *Membership) noteSelf() {
+// updateSelf applies m.meta to this broker's node and entry. Called with mu held.
+func (m *Membership) updateSelf() {
 	if n := m.nodes[m.name]; n != nil {
 		n.meta = m.meta
-		m.note(n)
+		m.recordAddresses(n)
 	}
 }
 
-// note updates the address book from a node. A starting process publishes no addresses until the cluster admits it, so the old ones are kept. Called with mu held.
-func (m *Membership) note(n *node) {
-	e := m.book[n.id]
+// recordAddresses updates the address book from a node. A starting process publishes no addresses until the cluster admits it, so the old ones are kept. Called with mu held.
+func (m *Membership) recordAddresses(n *node) {
+	e := m.addressBook[n.id]
 	if e == nil {
 		if n.meta.RPC+n.meta.Raft == "" && n.id != m.cfg.Self {
 			return
 		}
-		if len(m.book) >= maxBook {
+		if len(m.addressBook) >= maxKnownBrokers {
 			return // only forged broker IDs can reach the limit
 		}
 		e = &entry{}
-		m.book[n.id] = e
+		m.addressBook[n.id] = e
 	}
 	if !e.gone.IsZero() {
 		e.returns++
 	}
 	e.gone = time.Time{}
-	if _, head := m.head(n.id); head != n || n.boot < e.Boot || n.meta.RPC+n.meta.Raft == "" {
+	if _, head := m.currentNode(n.id); head != n || n.boot < e.Boot || n.meta.RPC+n.meta.Raft == "" {
 		return
 	}
 	now := entry{Boot: n.boot, API: n.meta.API, RPC: n.meta.RPC, Raft: n.meta.Raft, Gossip: n.gossip, returns: e.returns}
@@ -130,13 +130,13 @@ func (m *Membership) Members() []Member {
 	heads := map[storage.BrokerID]*node{}
 	for _, n := range m.nodes {
 		if heads[n.id] == nil {
-			_, heads[n.id] = m.head(n.id)
+			_, heads[n.id] = m.currentNode(n.id)
 		}
 	}
 	out := make([]Member, 0, len(heads))
 	for id, n := range heads {
 		b := Member{
-			ID: id, Boot: n.boot, Meta: n.meta, Gossip: n.gossip, Self: id == m.cfg.Self, LastSeen: n.seen, Skew: n.skew, SkewKnown: n.skewed,
+			ID: id, Boot: n.boot, Meta: n.meta, Gossip: n.gossip, Self: id == m.cfg.Self, LastSeen: n.seen, Skew: n.skew, SkewKnown: n.skewKnown,
 		}
 		b.Attributes = maps.Clone(n.meta.Attributes)
 		if b.Self {
@@ -156,10 +156,10 @@ func (m *Membership) Skewed(limit time.Duration) map[storage.BrokerID]bool {
 			clocks[b.ID] = b.Skew
 		}
 	}
-	return skewed(clocks, limit)
+	return findSkewed(clocks, limit)
 }
 
-func skewed(clocks map[storage.BrokerID]time.Duration, limit time.Duration) map[storage.BrokerID]bool {
+func findSkewed(clocks map[storage.BrokerID]time.Duration, limit time.Duration) map[storage.BrokerID]bool {
 	sorted := slices.Sorted(maps.Values(clocks))
 	if len(sorted) == 0 {
 		return nil
@@ -186,7 +186,7 @@ func (m *Membership) RaftAddress(id storage.BrokerID) (string, bool) {
 func (m *Membership) Returns(id storage.BrokerID) uint64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if e := m.book[id]; e != nil {
+	if e := m.addressBook[id]; e != nil {
 		return e.returns
 	}
 	return 0
@@ -200,7 +200,7 @@ func (m *Membership) RPCAddress(id storage.BrokerID) (string, bool) {
 func (m *Membership) address(id storage.BrokerID, of func(*entry) string) (string, bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if e := m.book[id]; e != nil && of(e) != "" {
+	if e := m.addressBook[id]; e != nil && of(e) != "" {
 		return of(e), true
 	}
 	return "", false
@@ -213,11 +213,11 @@ func (m *Membership) Absent(id storage.BrokerID) time.Duration {
 	if id == m.cfg.Self {
 		return 0
 	}
-	if _, n := m.head(id); n != nil {
+	if _, n := m.currentNode(id); n != nil {
 		return 0
 	}
 	since := m.opened
-	if e := m.book[id]; e != nil && e.gone.After(since) {
+	if e := m.addressBook[id]; e != nil && e.gone.After(since) {
 		since = e.gone
 	}
 	return max(time.Since(since), 1)
@@ -227,27 +227,27 @@ func (m *Membership) Absent(id storage.BrokerID) time.Duration {
 func (m *Membership) Learn(id storage.BrokerID, boot storage.Boot, rpc, raft, gossip string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	old := m.book[id]
-	if id == 0 || id == m.cfg.Self || old == nil && len(m.book) >= maxBook || old != nil && boot <= old.Boot {
+	old := m.addressBook[id]
+	if id == 0 || id == m.cfg.Self || old == nil && len(m.addressBook) >= maxKnownBrokers || old != nil && boot <= old.Boot {
 		return
 	}
 	e := entry{Boot: boot, RPC: rpc, Raft: raft, Gossip: gossip}
 	if old != nil {
 		e.gone, e.returns = old.gone, old.returns
 	}
-	m.book[id] = &e
+	m.addressBook[id] = &e
 	m.dirty = true
-	m.announce()
+	m.notifyChanged()
 }
 
 // Forget drops removed brokers from the address book, so that they are no longer contacted.
 func (m *Membership) Forget(removed func(storage.BrokerID) bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	before := len(m.book)
-	maps.DeleteFunc(m.book, func(id storage.BrokerID, _ *entry) bool { return id != m.cfg.Self && removed(id) })
-	if len(m.book) < before {
+	before := len(m.addressBook)
+	maps.DeleteFunc(m.addressBook, func(id storage.BrokerID, _ *entry) bool { return id != m.cfg.Self && removed(id) })
+	if len(m.addressBook) < before {
 		m.dirty = true
-		m.announce()
+		m.notifyChanged()
 	}
 }

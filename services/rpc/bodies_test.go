@@ -47,7 +47,7 @@ func TestRequestBodiesHaveABudget(t *testing.T) {
 		_, _ = io.Copy(io.Discard, r.Body)
 	}
 	mux.HandleFunc("/slow", slow)
-	web := httptest.NewServer(boundedBodies(mux, 2*size))
+	web := httptest.NewServer(limitBodiesTo(mux, 2*size))
 	defer web.Close()
 	produce := func() error {
 		client := malachiv1connect.NewProduceServiceClient(connect.NewClient(connecthttp.NewTransport(web.Client(), web.URL)))

@@ -13,19 +13,19 @@ func TestSmallCallsFindRoom(t *testing.T) {
 	b := newBudget(384 << 20)
 	for _, size := range []int64{8 << 20, 1 << 20, 300 << 10} {
 		n := 0
-		for b.take(fmt.Sprint(size, n), size) {
+		for b.tryAcquire(fmt.Sprint(size, n), size) {
 			n++
 		}
 	}
 	for i := range 100 {
-		if !b.take(fmt.Sprint("small ", i), 200<<10) {
+		if !b.tryAcquire(fmt.Sprint("small ", i), 200<<10) {
 			t.Fatalf("no room for small call %d: %d bytes are free", i, b.free)
 		}
 	}
 	alone := newBudget(384 << 20)
-	for alone.take("one", 1<<20) {
+	for alone.tryAcquire("one", 1<<20) {
 	}
-	if !alone.take("another", 8<<20) {
+	if !alone.tryAcquire("another", 8<<20) {
 		t.Errorf("one connection has left %d bytes", alone.free)
 	}
 }

@@ -25,8 +25,8 @@ import (
 // Two bytes of JSON can decode to a 100-byte message. To bound memory, the fields of a large request are counted first, records are decoded one at a time, and json payloads are converted directly to their stored bytes.
 
 const (
-	// countFrom is the size from which fields are counted. Smaller requests cannot expand past the request limit.
-	countFrom = 64 << 10
+	// largeRequestBytes is the size from which fields are counted. Smaller requests cannot expand past the request limit.
+	largeRequestBytes = 64 << 10
 	// valueBytes estimates the response memory per JSON value.
 	valueBytes = 100
 )
@@ -42,14 +42,14 @@ func newJSONCodec() jsonCodec {
 
 // UnmarshalRead implements connect.Codec.
 func (c jsonCodec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) error {
-	err := c.read(ctx, src, msg)
+	err := c.decodeBounded(ctx, src, msg)
 	if _, ok := msg.(*v1.ProduceRequest); ok && err != nil && strings.Contains(err.Error(), "unexpected token") { // mostly "value":"x"
 		return fmt.Errorf(`%w: a record looks like {"key":{"text":"k"},"value":{"text":"x"}}`, err)
 	}
 	return err
 }
 
-func (c jsonCodec) read(ctx context.Context, src io.Reader, msg any) error {
+func (c jsonCodec) decodeBounded(ctx context.Context, src io.Reader, msg any) error {
 	buf, ok := src.(*bytes.Buffer)
 	if !ok {
 		data, err := io.ReadAll(src)
@@ -61,16 +61,16 @@ func (c jsonCodec) read(ctx context.Context, src io.Reader, msg any) error {
 	if bytes.HasPrefix(buf.Bytes(), []byte("\ufeff")) { // a byte order mark, as some editors write it
 		buf.Next(len("\ufeff"))
 	}
-	if err := grown(ctx, buf.Len()); err != nil {
+	if err := chargeDecompressed(ctx, buf.Len()); err != nil {
 		return err
 	}
 	if !utf8.Valid(buf.Bytes()) || bytes.IndexByte(buf.Bytes(), 0) >= 0 {
 		return errors.New("the request is not UTF-8 text: convert UTF-16 or Windows-1252 with iconv, " +
 			`or send the bytes as base64 in {"data":"..."}`)
 	}
-	small := buf.Len() < countFrom
+	small := buf.Len() < largeRequestBytes
 	if p, ok := msg.(*v1.ProduceRequest); ok && (!small || mayHoldJSON(buf.Bytes())) {
-		return c.produce(buf.Bytes(), p)
+		return c.decodeProduce(buf.Bytes(), p)
 	}
 	if small {
 		return c.JSONCodec.UnmarshalRead(ctx, buf, msg)
@@ -86,8 +86,8 @@ type binaryCodec struct{ *codec.Codec }
 
 // UnmarshalRead implements connect.Codec.
 func (c binaryCodec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) error {
-	if buf, ok := src.(*bytes.Buffer); ok && buf.Len() >= countFrom {
-		if err := grown(ctx, buf.Len()); err != nil {
+	if buf, ok := src.(*bytes.Buffer); ok && buf.Len() >= largeRequestBytes {
+		if err := chargeDecompressed(ctx, buf.Len()); err != nil {
 			return err
 		}
 		_, produce := msg.(*v1.ProduceRequest)
@@ -131,8 +131,8 @@ func countFields(data []byte, produce bool) error {
 	})
 }
 
-// produce decodes the records one at a time and leaves the other fields to the protobuf library.
-func (c jsonCodec) produce(data []byte, req *v1.ProduceRequest) error {
+// decodeProduce decodes the records one at a time and leaves the other fields to the protobuf library.
+func (c jsonCodec) decodeProduce(data []byte, req *v1.ProduceRequest) error {
 	dec := jsontext.NewDecoder(bytes.NewBuffer(data))
 	if dec.PeekKind() != jsontext.KindBeginObject {
 		return c.UnmarshalOptions.Unmarshal(data, req)
@@ -151,12 +151,12 @@ func (c jsonCodec) produce(data []byte, req *v1.ProduceRequest) error {
 		if err != nil {
 			return err
 		}
-		isRecords := named(name, "records")
+		isRecords := nameEquals(name, "records")
 		if err := others.WriteValue(name); err != nil {
 			return err
 		}
 		if isRecords && dec.PeekKind() == jsontext.KindBeginArray {
-			if records, err = c.records(dec); err == nil {
+			if records, err = c.decodeRecords(dec); err == nil {
 				err = others.WriteValue(jsontext.Value("[]"))
 			}
 			if err != nil {
@@ -192,7 +192,7 @@ func copyToken(to *jsontext.Encoder, from *jsontext.Decoder) error {
 	return to.WriteToken(t)
 }
 
-func (c jsonCodec) records(dec *jsontext.Decoder) (out []*v1.Record, err error) {
+func (c jsonCodec) decodeRecords(dec *jsontext.Decoder) (out []*v1.Record, err error) {
 	if _, err := dec.ReadToken(); err != nil {
 		return nil, err
 	}
@@ -204,7 +204,7 @@ func (c jsonCodec) records(dec *jsontext.Decoder) (out []*v1.Record, err error) 
 		if err != nil {
 			return nil, err
 		}
-		r, err := c.record(raw)
+		r, err := c.decodeRecord(raw)
 		if _, typed := errors.AsType[*Error](err); typed || errors.Is(err, storage.ErrTooLarge) {
 			return nil, InRecord(len(out), err)
 		}
@@ -222,7 +222,7 @@ func ParseRecord(text []byte, now storage.Time) (batch.Record, error) {
 	if !jsontext.Value(text).IsValid() {
 		return batch.Record{}, errors.New("not one JSON value")
 	}
-	r, err := newJSONCodec().record(text)
+	r, err := newJSONCodec().decodeRecord(text)
 	if err != nil {
 		return batch.Record{}, err
 	}
@@ -234,9 +234,9 @@ func mayHoldJSON(text []byte) bool {
 	return bytes.Contains(text, []byte("json")) || bytes.Contains(text, []byte(`\u`))
 }
 
-// record decodes one record. Its json payloads are replaced by indexes during decoding and restored as bytes afterwards.
-func (c jsonCodec) record(raw jsontext.Value) (*v1.Record, error) {
-	text, payloads, err := lift(raw)
+// decodeRecord decodes one record. Its json payloads are replaced by indexes during decoding and restored as bytes afterwards.
+func (c jsonCodec) decodeRecord(raw jsontext.Value) (*v1.Record, error) {
+	text, payloads, err := extractJSONPayloads(raw)
 	if err != nil {
 		return nil, err
 	}
@@ -257,9 +257,9 @@ func (c jsonCodec) record(raw jsontext.Value) (*v1.Record, error) {
 	return r, nil
 }
 
-// lift replaces each "json" field of a record with an index into payloads. A small record without one is returned unchanged.
-func lift(raw jsontext.Value) (text []byte, payloads [][]byte, err error) {
-	if len(raw) < countFrom && !mayHoldJSON(raw) {
+// extractJSONPayloads replaces each "json" field of a record with an index into payloads. A small record without one is returned unchanged.
+func extractJSONPayloads(raw jsontext.Value) (text []byte, payloads [][]byte, err error) {
+	if len(raw) < largeRequestBytes && !mayHoldJSON(raw) {
 		return raw, nil, nil
 	}
 	var out bytes.Buffer
@@ -286,7 +286,7 @@ func lift(raw jsontext.Value) (text []byte, payloads [][]byte, err error) {
 		if isJSON {
 			v, err := from.ReadValue()
 			if err == nil {
-				v, err = canonical(v)
+				v, err = canonicalizeJSON(v)
 			}
 			if err == nil {
 				err = to.WriteToken(jsontext.Uint(uint64(len(payloads))))
@@ -308,17 +308,17 @@ func copyValue(to *jsontext.Encoder, from *jsontext.Decoder) (isJSON bool, err e
 	}
 	kind, members := from.StackIndex(from.StackDepth())
 	isName := kind == jsontext.KindBeginObject && members%2 == 1
-	return isName && named(v, "json"), to.WriteValue(v)
+	return isName && nameEquals(v, "json"), to.WriteValue(v)
 }
 
-// named reports whether the quoted JSON name v equals name.
-func named(v jsontext.Value, name string) bool {
+// nameEquals reports whether the quoted JSON name v equals name.
+func nameEquals(v jsontext.Value, name string) bool {
 	is, err := jsontext.AppendUnquote(nil, v)
 	return err == nil && string(is) == name
 }
 
-// canonical returns the stored form of a json payload. appendJSON does the same for a protobuf Value.
-func canonical(v jsontext.Value) ([]byte, error) {
+// canonicalizeJSON returns the stored form of a json payload. appendJSON does the same for a protobuf Value.
+func canonicalizeJSON(v jsontext.Value) ([]byte, error) {
 	if n := bytes.Count(v, []byte{','}); n > storage.MaxRecordBytes { // every comma is stored
 		return nil, storage.LimitRecord.Exceeded(0)
 	}
@@ -337,7 +337,7 @@ func canonical(v jsontext.Value) ([]byte, error) {
 			if err != nil || math.Abs(f) > maxExactInt {
 				return nil, errNumber()
 			}
-			if !exact(t.String(), f) {
+			if !isExactFloat(t.String(), f) {
 				return nil, Fail(v1.Reason_INVALID_JSON_NUMBER, nil,
 					"a number in a json payload has more digits than a float64 holds and would be rounded: send the payload as text")
 			}
@@ -351,19 +351,19 @@ func canonical(v jsontext.Value) ([]byte, error) {
 	return out, err
 }
 
-// exact reports whether f preserves every digit of text. It avoids allocation, because a request may have millions of numbers.
-func exact(text string, f float64) bool {
+// isExactFloat reports whether f preserves every digit of text. It avoids allocation, because a request may have millions of numbers.
+func isExactFloat(text string, f float64) bool {
 	const always = 15 // digits that a float64 always preserves
 	if len(text) <= always && !strings.ContainsAny(text, "eE") {
 		return true
 	}
 	var room, again [64]byte
-	want := digits(room[:0], text)
-	return bytes.Equal(want, digits(again[:0], strconv.FormatFloat(f, 'e', max(len(want), 1)-1, 64)))
+	want := appendSignificantDigits(room[:0], text)
+	return bytes.Equal(want, appendSignificantDigits(again[:0], strconv.FormatFloat(f, 'e', max(len(want), 1)-1, 64)))
 }
 
-// digits appends the significant digits of a number, ignoring its exponent.
-func digits(b []byte, text string) []byte {
+// appendSignificantDigits appends the significant digits of a number, ignoring its exponent.
+func appendSignificantDigits(b []byte, text string) []byte {
 	for i := 0; i < len(text) && text[i] != 'e' && text[i] != 'E'; i++ {
 		if text[i] >= '0' && text[i] <= '9' && (text[i] != '0' || len(b) > 0) {
 			b = append(b, text[i])
@@ -374,7 +374,7 @@ func digits(b []byte, text string) []byte {
 
 // parseJSON parses b if that is lossless apart from whitespace and field order, and otherwise returns nil. A scalar must round-trip exactly, because text such as 1.10 may not be a number.
 func parseJSON(b []byte) *structpb.Value {
-	again, err := canonical(b)
+	again, err := canonicalizeJSON(b)
 	if err != nil || !bytes.Equal(again, b) && again[0] != '{' && again[0] != '[' {
 		return nil
 	}
@@ -437,13 +437,13 @@ func JSONValues(r *batch.Record) int {
 	return n
 }
 
-// HoldValues charges n JSON values to the response memory budget. It returns false if the budget is exhausted.
-func HoldValues(ctx context.Context, n int) bool {
+// ReserveValues charges n JSON values to the response memory budget. It returns false if the budget is exhausted.
+func ReserveValues(ctx context.Context, n int) bool {
 	s, ok := ctx.Value(scratchKey{}).(*scratch)
 	if !ok || n == 0 {
 		return true
 	}
-	if !s.budget.take(s.who, int64(n)*valueBytes) {
+	if !s.budget.tryAcquire(s.peer, int64(n)*valueBytes) {
 		return false
 	}
 	s.taken += int64(n) * valueBytes

@@ -21,7 +21,7 @@ import (
 func TestLargeRequestsReadTheSame(t *testing.T) {
 	inv.Covers(t, "INV-O6")
 	c := newJSONCodec()
-	long := fmt.Sprintf(`{"value":{"text":%q}}`, strings.Repeat("x, ", countFrom/3))
+	long := fmt.Sprintf(`{"value":{"text":%q}}`, strings.Repeat("x, ", largeRequestBytes/3))
 	for _, in := range []string{
 		`{"topic":"t","records":[%s]}`,
 		`{"records":[%s,{"key":{"json":{"b":[1,{"json":2}],"a":null}},"value":{"json":null}}],"topic":"t"}`,
@@ -68,7 +68,7 @@ func TestLargeRequestsReadTheSame(t *testing.T) {
 }
 
 // A byte order mark is ignored, and a string in place of a payload gets an example.
-func TestRequestsOfPeople(t *testing.T) {
+func TestHandWrittenJSONGetsHelpfulErrors(t *testing.T) {
 	for _, value := range []string{`{"text":"x"}`, `{"json":"x"}`} { // without and with json payloads, they are read in two ways
 		req := &v1.ProduceRequest{}
 		text := "\ufeff" + `{"records":[{"value":` + value + `}%s]}`

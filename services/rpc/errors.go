@@ -234,8 +234,8 @@ func classify(err error) (connect.Code, string, *v1.ErrorDetail, bool) {
 	return connect.CodeInternal, internalText, &v1.ErrorDetail{Reason: v1.Reason_INTERNAL}, false
 }
 
-// wire converts err to a Connect error with a Reason and the request ID. Connect's own errors keep their code and message where possible, unless they wrap an *Error.
-func wire(err error, request string) (_ *connect.Error, known bool) {
+// toConnectError converts err to a Connect error with a Reason and the request ID. Connect's own errors keep their code and message where possible, unless they wrap an *Error.
+func toConnectError(err error, request string) (_ *connect.Error, known bool) {
 	withDetail := func(ce *connect.Error, d *v1.ErrorDetail) *connect.Error {
 		if request != "" {
 			metadata := map[string]string{"request_id": request} // copy, because an Error can be shared between calls
@@ -263,7 +263,7 @@ func wire(err error, request string) (_ *connect.Error, known bool) {
 		case connect.CodeUnknown: // Connect's code for an undecodable message
 			return withDetail(connect.NewError(connect.CodeInvalidArgument, ce.Message()).WithCause(err), &v1.ErrorDetail{Reason: v1.Reason_INVALID_ARGUMENT}), true
 		case connect.CodeResourceExhausted:
-			return wire(tooLarge(storage.LimitRequest), request)
+			return toConnectError(tooLarge(storage.LimitRequest), request)
 		case connect.CodeInvalidArgument:
 			reason = v1.Reason_INVALID_ARGUMENT
 		case connect.CodeUnimplemented:

@@ -12,15 +12,15 @@ import (
 // gunzip is Connect's gzip compressor with limited concurrent decompression, because input can expand a thousandfold. Connect enforces the message size limit, and chargeDecompressed accounts for the result.
 type gunzip struct {
 	*connectgzip.Compressor
-	growing chan struct{}
+	slots chan struct{}
 }
 
 func newGunzip() gunzip { return gunzip{connectgzip.New(), make(chan struct{}, runtime.GOMAXPROCS(0))} }
 
 // Decompress implements connect.Compressor. The input is already buffered, so a slot is held only for CPU work.
 func (g gunzip) Decompress(src io.Reader) (io.ReadCloser, error) {
-	g.growing <- struct{}{}
-	done := sync.OnceFunc(func() { <-g.growing })
+	g.slots <- struct{}{}
+	done := sync.OnceFunc(func() { <-g.slots })
 	r, err := g.Compressor.Decompress(src)
 	if err != nil {
 		done()
@@ -40,11 +40,11 @@ func (r inflating) Close() error {
 	return r.ReadCloser.Close()
 }
 
-// grown raises the call's body reservation to the decompressed size, or returns errBodyBudget.
-func grown(ctx context.Context, bytes int) error {
-	h, ok := ctx.Value(holdKey{}).(*hold)
-	if !ok || h.more(int64(bytes)-h.taken.Load()) {
+// chargeDecompressed raises the call's body reservation to the decompressed size, or returns errBodyBudget.
+func chargeDecompressed(ctx context.Context, bytes int) error {
+	h, ok := ctx.Value(bodyReservationKey{}).(*bodyReservation)
+	if !ok || h.tryGrow(int64(bytes)-h.taken.Load()) {
 		return nil
 	}
-	return errBodies
+	return errBodyBudget
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc/codec"
 )
 
-func TestGzipIsCountedAsWhatItBecomes(t *testing.T) {
+func TestGzipIsChargedAtDecompressedSize(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	const size = 1 << 20
 	server := connect.NewServer((Deps{Logger: slog.New(slog.DiscardHandler)}).interceptor(newBudget(pageBudget)))
@@ -23,7 +23,7 @@ func TestGzipIsCountedAsWhatItBecomes(t *testing.T) {
 	mux := http.NewServeMux()
 	connecthttp.Mount(mux, server, connecthttp.WithCodecs(binaryCodec{codec.New()}, newJSONCodec()), connecthttp.WithCompressors(newGunzip()))
 	for _, room := range []int64{size / 2, 4 * size} {
-		web := httptest.NewServer(boundedBodies(mux, room))
+		web := httptest.NewServer(limitBodiesTo(mux, room))
 		defer web.Close()
 		for name, o := range map[string][]connecthttp.Option{"binary": nil, "json": {connecthttp.WithProtoJSON()}} {
 			client := malachiv1connect.NewProduceServiceClient(connect.NewClient(connecthttp.NewTransport(web.Client(), web.URL, append(o, connecthttp.WithSendGzip())...)))

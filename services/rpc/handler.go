@@ -93,11 +93,11 @@ func Handler(s Services, d Deps) http.Handler {
 		ExposedHeaders:  append(connectcors.ExposedHeaders(), requestIDHeader, codec.ClusterHeader),
 		MaxAge:          7200,
 	})
-	return identified(d.Hosts.Only(browsers.Handler(d.Origins.only(typed(patientAnswers(patientBodies(mux), d.Closing))))))
+	return assignRequestID(d.Hosts.Restrict(browsers.Handler(d.Origins.rejectCrossSite(requireContentType(withStreamWriteTimeout(limitBodies(mux), d.Closing))))))
 }
 
-// typed explains an unsupported Content-Type, such as that of a plain `curl -d`. Connect's own response has no body.
-func typed(next http.Handler) http.Handler {
+// requireContentType explains an unsupported Content-Type, such as that of a plain `curl -d`. Connect's own response has no body.
+func requireContentType(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		is := r.Header.Get("Content-Type")
 		if start, ok := strings.CutSuffix(strings.ToLower(is), "charset=utf8"); ok { // a common misspelling that Connect rejects
@@ -136,7 +136,7 @@ func (d Deps) intercept(budget *budget, next connect.ServerFunc) connect.ServerF
 			}
 			code := "ok"
 			if err != nil {
-				ce, known := wire(err, requestID(ctx))
+				ce, known := toConnectError(err, requestID(ctx))
 				if !known {
 					d.Logger.ErrorContext(ctx, "call failed", "procedure", spec.Procedure, "error", err)
 				} else {
@@ -154,7 +154,7 @@ func (d Deps) intercept(budget *budget, next connect.ServerFunc) connect.ServerF
 		if d.Refuse != nil {
 			return d.Refuse()
 		}
-		ctx, cancel := early(ctx)
+		ctx, cancel := withResponseMargin(ctx)
 		defer cancel()
 		ctx, held := withScratch(ctx, budget)
 		defer held.release() // the response is encoded or abandoned by now

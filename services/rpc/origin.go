@@ -11,8 +11,8 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-// thisMachine reports whether a host is a name or an address of loopback.
-func thisMachine(host string) bool {
+// isLoopbackHost reports whether a host is a name or an address of loopback.
+func isLoopbackHost(host string) bool {
 	ip := net.ParseIP(host)
 	return host == "localhost" || strings.HasSuffix(host, ".localhost") || ip != nil && ip.IsLoopback()
 }
@@ -31,8 +31,8 @@ func (o Origins) Check() error {
 	return nil
 }
 
-// sameOrigin formats an origin as browsers send it.
-func sameOrigin(u *url.URL) string {
+// normalizeOrigin formats an origin as browsers send it.
+func normalizeOrigin(u *url.URL) string {
 	host := strings.ToLower(u.Host)
 	if port := map[string]string{"http": ":80", "https": ":443"}[u.Scheme]; port != "" {
 		host = strings.TrimSuffix(host, port)
@@ -45,16 +45,16 @@ func (o Origins) allow(origin string) bool {
 	if err != nil {
 		return false
 	}
-	return thisMachine(u.Hostname()) || slices.ContainsFunc(o, func(own string) bool {
+	return isLoopbackHost(u.Hostname()) || slices.ContainsFunc(o, func(own string) bool {
 		of, err := url.Parse(own)
-		return err == nil && sameOrigin(of) == sameOrigin(u)
+		return err == nil && normalizeOrigin(of) == normalizeOrigin(u)
 	})
 }
 
-// only rejects browser requests from disallowed sites. CORS alone is not enough: a GET needs no preflight, and a proxy may approve preflights on the broker's behalf.
-func (o Origins) only(next http.Handler) http.Handler {
+// rejectCrossSite rejects browser requests from disallowed sites. CORS alone is not enough: a GET needs no preflight, and a proxy may approve preflights on the broker's behalf.
+func (o Origins) rejectCrossSite(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if o.foreign(r) {
+		if o.isCrossSite(r) {
 			http.Error(w, "cross-origin request denied: see allowed_origins in the broker's configuration", http.StatusForbidden)
 			return
 		}
@@ -62,7 +62,7 @@ func (o Origins) only(next http.Handler) http.Handler {
 	})
 }
 
-func (o Origins) foreign(r *http.Request) bool {
+func (o Origins) isCrossSite(r *http.Request) bool {
 	origin, plain := r.Header.Get("Origin"), r.Method == http.MethodGet || r.Method == http.MethodHead
 	if origin != "" && o.allow(origin) {
 		return false
@@ -82,7 +82,7 @@ type Hosts []string
 // HostsOf returns a listener's allowed hosts, which protect against DNS rebinding. Any host is allowed unless the listener is on loopback or names are configured.
 func HostsOf(listen, advertised string, allowed []string) Hosts {
 	names := append(Hosts{advertised}, allowed...)
-	if host, _, err := net.SplitHostPort(listen); err == nil && thisMachine(host) {
+	if host, _, err := net.SplitHostPort(listen); err == nil && isLoopbackHost(host) {
 		return names
 	}
 	if len(allowed) == 0 {
@@ -95,18 +95,18 @@ func HostsOf(listen, advertised string, allowed []string) Hosts {
 const anyAddress = "<ip>"
 
 func (h Hosts) allow(host string) bool {
-	return host == "" || thisMachine(host) || slices.ContainsFunc(h, func(own string) bool {
-		return bare(own) == host || own == anyAddress && net.ParseIP(host) != nil
+	return host == "" || isLoopbackHost(host) || slices.ContainsFunc(h, func(own string) bool {
+		return normalizeHost(own) == host || own == anyAddress && net.ParseIP(host) != nil
 	})
 }
 
-// Only refuses requests that are for another host.
-func (h Hosts) Only(next http.Handler) http.Handler {
+// Restrict refuses requests that are for another host.
+func (h Hosts) Restrict(next http.Handler) http.Handler {
 	if h == nil {
 		return next
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if host := bare(r.Host); !h.allow(host) {
+		if host := normalizeHost(r.Host); !h.allow(host) {
 			http.Error(w, fmt.Sprintf("This broker does not serve the host %.253q. If that is one of its names, such as that of a proxy, add it to allowed_hosts in its configuration, or to malachi dev --allowed-hosts.", host),
 				http.StatusForbidden)
 			return
@@ -115,8 +115,8 @@ func (h Hosts) Only(next http.Handler) http.Handler {
 	})
 }
 
-// bare lowercases a host and removes its port, brackets and trailing dot.
-func bare(host string) string {
+// normalizeHost lowercases a host and removes its port, brackets and trailing dot.
+func normalizeHost(host string) string {
 	if h, _, err := net.SplitHostPort(host); err == nil {
 		host = h
 	}

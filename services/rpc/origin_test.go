@@ -33,7 +33,7 @@ func (p plans) ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopic
 }
 
 // Programs and loopback origins are still allowed.
-func TestPagesOfOtherSites(t *testing.T) {
+func TestCrossSiteRequestsAreRejected(t *testing.T) {
 	calls := 0
 	server := httptest.NewServer(Handler(Services{
 		Produce: malachiv1connect.UnimplementedProduceServiceHandler{}, Fetch: malachiv1connect.UnimplementedFetchServiceHandler{}, Admin: plans{calls: &calls},
@@ -85,7 +85,7 @@ func TestPagesOfOtherSites(t *testing.T) {
 	}
 }
 
-func TestPagesAreNoBrokers(t *testing.T) {
+func TestPeerPortRejectsBrowsers(t *testing.T) {
 	web := httptest.NewServer(PeerHandler(slog.New(slog.DiscardHandler), 1, func(s *connect.Server) {
 		intrav1connect.RegisterReplicaServiceHandler(s, talker{log: slog.New(slog.DiscardHandler)})
 	}))

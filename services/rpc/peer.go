@@ -117,16 +117,16 @@ func PeerCallError(ctx context.Context, broker storage.BrokerID, err error) erro
 	return fmt.Errorf("broker %s is unreachable: %w: %s", broker, storage.ErrUnavailable, err.Error())
 }
 
-// calledHeader names the broker that a call is for.
-const calledHeader = "Malachi-Broker"
+// targetBrokerHeader names the broker that a call is for.
+const targetBrokerHeader = "Malachi-Broker"
 
-// misdirected rejects a call meant for another broker that had this address. Otherwise a new broker with an empty disk could respond to a fence in its place. The code is the one that an unregistered broker returns, and means that the call had no effect. Calls without a target are accepted.
-func misdirected(ctx context.Context, self string) error {
+// checkTargetBroker rejects a call meant for another broker that had this address. Otherwise a new broker with an empty disk could respond to a fence in its place. The code is the one that an unregistered broker returns, and means that the call had no effect. Calls without a target are accepted.
+func checkTargetBroker(ctx context.Context, self string) error {
 	info, ok := connect.CallInfoForServerContext(ctx)
 	if !ok {
 		return nil
 	}
-	if called := info.RequestHeader().Get(calledHeader); called != "" && called != self {
+	if called := info.RequestHeader().Get(targetBrokerHeader); called != "" && called != self {
 		return connect.NewError(connect.CodeUnimplemented, fmt.Sprintf("the request is for broker %.20s, but this is broker %s", called, self))
 	}
 	return nil
@@ -145,9 +145,9 @@ func PeerHandler(log *slog.Logger, self storage.BrokerID, register func(*connect
 					log.ErrorContext(ctx, "panic in an inter-broker call", "procedure", spec.Procedure, "panic", fmt.Sprint(r), "stack", string(debug.Stack()))
 					err = fmt.Errorf("panic in %s: %w", spec.Procedure, storage.ErrUnavailable)
 				}
-				err = peerWire(err)
+				err = toPeerConnectError(err)
 			}()
-			if err := misdirected(ctx, name); err != nil {
+			if err := checkTargetBroker(ctx, name); err != nil {
 				return err
 			}
 			if info, ok := connect.CallInfoForServerContext(ctx); ok {
@@ -161,7 +161,7 @@ func PeerHandler(log *slog.Logger, self storage.BrokerID, register func(*connect
 	connecthttp.Mount(mux, server, connecthttp.WithCodecs(codec.New()), connecthttp.WithCompressors(),
 		connecthttp.WithReadMaxBytes(2*storage.MaxBatchBytes))
 	lending := codec.Lending(mux)
-	return patientBodies(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	return limitBodies(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		// Protect against DNS rebinding: browsers send an Origin header, and brokers never do.
 		if r.Header.Get("Origin") != "" {
 			http.Error(w, "this port is for brokers", http.StatusForbidden)
@@ -175,10 +175,10 @@ func PeerHandler(log *slog.Logger, self storage.BrokerID, register func(*connect
 	}))
 }
 
-// peerWire converts err to a Connect error with a PeerError detail. Connect's own errors are unchanged.
-func peerWire(err error) error {
+// toPeerConnectError converts err to a Connect error with a PeerError detail. Connect's own errors are unchanged.
+func toPeerConnectError(err error) error {
 	var ce *connect.Error
-	if err == nil || errors.As(err, &ce) && !ce.IsRemote() && !errors.Is(err, errBodies) {
+	if err == nil || errors.As(err, &ce) && !ce.IsRemote() && !errors.Is(err, errBodyBudget) {
 		return err
 	}
 	code := connect.CodeUnavailable
@@ -203,11 +203,11 @@ type Peers struct {
 	http    *http.Client
 
 	mu      sync.Mutex
-	clients map[way]*connect.Client
+	clients map[peerTarget]*connect.Client
 }
 
-// way is an address and the broker expected there, or 0 for any broker.
-type way struct {
+// peerTarget is an address and the broker expected there, or 0 for any broker.
+type peerTarget struct {
 	address string
 	broker  storage.BrokerID
 }
@@ -225,7 +225,7 @@ func NewPeers(address func(storage.BrokerID) (string, bool), secure *http.Transp
 	t.IdleConnTimeout = time.Minute
 	t.ReadBufferSize, t.WriteBufferSize = 256<<10, 256<<10
 	t.DialContext = (&net.Dialer{Timeout: time.Second, KeepAlive: 5 * time.Second}).DialContext
-	return &Peers{address: address, scheme: scheme, http: &http.Client{Transport: codec.InOnePiece(t)}, clients: map[way]*connect.Client{}}
+	return &Peers{address: address, scheme: scheme, http: &http.Client{Transport: codec.CoalesceWrites(t)}, clients: map[peerTarget]*connect.Client{}}
 }
 
 // Client returns a client whose calls only broker b accepts. It returns storage.ErrUnavailable if b's address is unknown.
@@ -234,20 +234,20 @@ func (p *Peers) Client(b storage.BrokerID) (*connect.Client, error) {
 	if !ok {
 		return nil, fmt.Errorf("no address of broker %s is known: %w", b, storage.ErrUnavailable)
 	}
-	return p.to(way{address, b}), nil
+	return p.clientFor(peerTarget{address, b}), nil
 }
 
 // At returns a client for any broker at address.
-func (p *Peers) At(address string) *connect.Client { return p.to(way{address: address}) }
+func (p *Peers) At(address string) *connect.Client { return p.clientFor(peerTarget{address: address}) }
 
-func (p *Peers) to(w way) *connect.Client {
+func (p *Peers) clientFor(w peerTarget) *connect.Client {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	c := p.clients[w]
 	if c == nil {
 		var interceptors []connect.ClientInterceptor
 		if w.broker != 0 {
-			interceptors = append(interceptors, calling(w.broker))
+			interceptors = append(interceptors, peerHeaderInterceptor(w.broker))
 		}
 		c = connect.NewClient(connecthttp.NewTransport(p.http, p.scheme+"://"+w.address,
 			connecthttp.WithCodecs(codec.New()), connecthttp.WithCompressors(), connecthttp.WithReadMaxBytes(2*storage.MaxBatchBytes)), interceptors...)
@@ -256,8 +256,8 @@ func (p *Peers) to(w way) *connect.Client {
 	return c
 }
 
-// calling adds the target broker and the request ID to each call.
-func calling(b storage.BrokerID) connect.ClientInterceptor {
+// peerHeaderInterceptor adds the target broker and the request ID to each call.
+func peerHeaderInterceptor(b storage.BrokerID) connect.ClientInterceptor {
 	name := b.String()
 	return func(next connect.ClientFunc) connect.ClientFunc {
 		return func(ctx context.Context, spec connect.Spec) (connect.ClientStream, error) {
@@ -265,7 +265,7 @@ func calling(b storage.BrokerID) connect.ClientInterceptor {
 			if !ok {
 				ctx, info = connect.NewClientContext(ctx)
 			}
-			info.RequestHeader().Set(calledHeader, name)
+			info.RequestHeader().Set(targetBrokerHeader, name)
 			if id := requestID(ctx); id != "" {
 				info.RequestHeader().Set(requestIDHeader, id)
 			}

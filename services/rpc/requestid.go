@@ -16,8 +16,8 @@ const maxRequestID = 128
 
 type requestIDKey struct{}
 
-// identified gives each request an id: its caller's, or a new one.
-func identified(next http.Handler) http.Handler {
+// assignRequestID gives each request an id: its caller's, or a new one.
+func assignRequestID(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		ctx := withRequestID(r.Context(), r.Header)
 		if requestID(ctx) == "" {

@@ -26,7 +26,7 @@ func (s talker) Tail(ctx context.Context, _ *intrav1.TailRequest) (*intrav1.Tail
 	return &intrav1.TailResponse{}, nil
 }
 
-func TestOtherBrokersLearnTheRequest(t *testing.T) {
+func TestRequestIDPropagatesToPeers(t *testing.T) {
 	var said bytes.Buffer
 	log := slog.New(RequestLog(slog.NewTextHandler(&said, nil)))
 	web := httptest.NewServer(PeerHandler(log, 1, func(s *connect.Server) { intrav1connect.RegisterReplicaServiceHandler(s, talker{log: log}) }))

@@ -120,7 +120,7 @@ func TestCanonicalJSON(t *testing.T) {
 		if err != nil || string(got) != want {
 			t.Errorf("%s: %s, %v, want %s", in, got, err, want)
 		}
-		if same, err := canonical([]byte(in)); err != nil || string(same) != want {
+		if same, err := canonicalizeJSON([]byte(in)); err != nil || string(same) != want {
 			t.Errorf("%s, from its text: %s, %v, want %s", in, same, err, want)
 		}
 		// What was stored is given back as JSON only because it survives the way round.
@@ -130,7 +130,7 @@ func TestCanonicalJSON(t *testing.T) {
 	}
 	for _, in := range []string{`0.1234567890123456789`, `1e-400`, `1e400`, `[1.00000000000000001]`} { // a float64 loses digits of them
 		var e *Error
-		if _, err := canonical([]byte(in)); !errors.As(err, &e) || e.Reason != v1.Reason_INVALID_JSON_NUMBER {
+		if _, err := canonicalizeJSON([]byte(in)); !errors.As(err, &e) || e.Reason != v1.Reason_INVALID_JSON_NUMBER {
 			t.Errorf("%s: %v", in, err)
 		}
 		request := bytes.NewBufferString(`{"records":[{"value":{"json":` + in + `}}]}`)
@@ -139,7 +139,7 @@ func TestCanonicalJSON(t *testing.T) {
 		}
 	}
 	for in, want := range map[string]string{`0.10000000000000001`: `0.1`, `0.30000000000000004`: `0.30000000000000004`, `100.00`: `100`, `5e-324`: `5e-324`} {
-		if got, err := canonical([]byte(in)); err != nil || string(got) != want {
+		if got, err := canonicalizeJSON([]byte(in)); err != nil || string(got) != want {
 			t.Errorf("%s: %s, %v, want %s", in, got, err, want)
 		}
 	}
@@ -153,7 +153,7 @@ func TestCanonicalJSON(t *testing.T) {
 		if !errors.As(err, &e) || e.Reason != v1.Reason_INVALID_JSON_NUMBER || !strings.Contains(e.Text, "text") {
 			t.Errorf("%s: %v", in, err)
 		}
-		if _, err := canonical([]byte(in)); !errors.As(err, &e) || e.Reason != v1.Reason_INVALID_JSON_NUMBER {
+		if _, err := canonicalizeJSON([]byte(in)); !errors.As(err, &e) || e.Reason != v1.Reason_INVALID_JSON_NUMBER {
 			t.Errorf("%s, from its text: %v", in, err)
 		}
 	}
@@ -163,7 +163,7 @@ func TestCanonicalJSON(t *testing.T) {
 			v = structpb.NewListValue(&structpb.ListValue{Values: []*structpb.Value{v}})
 		}
 		_, err := Bytes(&v1.Payload{Form: &v1.Payload_Json{Json: v}})
-		_, same := canonical([]byte(strings.Repeat("[", depth) + "null" + strings.Repeat("]", depth)))
+		_, same := canonicalizeJSON([]byte(strings.Repeat("[", depth) + "null" + strings.Repeat("]", depth)))
 		if (err == nil) != good || (same == nil) != good {
 			t.Errorf("%d levels: %v; from its text: %v", depth, err, same)
 		}
@@ -209,7 +209,7 @@ func TestCanonicalJSONKeepsTheValue(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if same, err := canonical(sent); err != nil || !bytes.Equal(same, stored) {
+		if same, err := canonicalizeJSON(sent); err != nil || !bytes.Equal(same, stored) {
 			t.Fatalf("%s is stored as %s, and from its text as %s, %v", sent, stored, same, err)
 		}
 		var a, b any

@@ -22,7 +22,7 @@ var scratches = sync.Pool{New: func() any { return new([]byte) }}
 // scratch tracks one call's response buffers and budget.
 type scratch struct {
 	budget *budget
-	who    string
+	peer   string
 	cost   int64
 	held   []*[]byte
 	taken  int64
@@ -33,7 +33,7 @@ type scratchKey struct{}
 func withScratch(ctx context.Context, all *budget) (context.Context, *scratch) {
 	s := &scratch{budget: all, cost: binaryCost}
 	if info, ok := connect.CallInfoForServerContext(ctx); ok {
-		s.who = info.PeerAddr
+		s.peer = info.PeerAddr
 		if info.Codec == connect.CodecNameJSON {
 			s.cost = jsonCost
 		}
@@ -47,7 +47,7 @@ func Scratch(ctx context.Context, n int) []byte {
 	if !ok {
 		return make([]byte, n)
 	}
-	if !s.budget.take(s.who, int64(n)*s.cost) {
+	if !s.budget.tryAcquire(s.peer, int64(n)*s.cost) {
 		return nil
 	}
 	s.taken += int64(n) * s.cost
@@ -59,8 +59,8 @@ func Scratch(ctx context.Context, n int) []byte {
 	return (*b)[:n]
 }
 
-// Sent frees the call's Scratch buffers, which must not be used afterwards. Streams call it after each send.
-func Sent(ctx context.Context) {
+// ReleaseScratch frees the call's Scratch buffers, which must not be used afterwards. Streams call it after each send.
+func ReleaseScratch(ctx context.Context) {
 	if s, ok := ctx.Value(scratchKey{}).(*scratch); ok {
 		s.release()
 	}
@@ -73,6 +73,6 @@ func (s *scratch) release() {
 		}
 	}
 	s.held = s.held[:0]
-	s.budget.release(s.who, s.taken)
+	s.budget.release(s.peer, s.taken)
 	s.taken = 0
 }

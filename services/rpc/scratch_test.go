@@ -23,7 +23,7 @@ func TestScratchIsBoundedAndGivenBack(t *testing.T) {
 	if Scratch(ctx, 30) != nil {
 		t.Fatal("two times 60 of 100 were given")
 	}
-	Sent(ctx)
+	ReleaseScratch(ctx)
 	if b := Scratch(ctx, 35); len(b) != 35 {
 		t.Error("what was sent is not given back")
 	}
@@ -36,17 +36,17 @@ func TestScratchIsBoundedAndGivenBack(t *testing.T) {
 	}
 }
 
-func TestSilentPeersAreGivenUp(t *testing.T) {
+func TestStalledPeersTimeOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		near, far := net.Pipe()
 		defer far.Close()
-		if _, err := (patientConn{near, nil}).Write(make([]byte, 1<<20)); !errors.Is(err, os.ErrDeadlineExceeded) {
+		if _, err := (timeoutConn{near, nil}).Write(make([]byte, 1<<20)); !errors.Is(err, os.ErrDeadlineExceeded) {
 			t.Errorf("nobody reads, and the write says %v", err)
 		}
 	})
 	read := make(chan error, 1)
-	server := httptest.NewServer(patientBodies(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-		b := r.Body.(*patientBody)
+	server := httptest.NewServer(limitBodies(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		b := r.Body.(*limitedBody)
 		_, err := b.Read(make([]byte, 100))
 		if err != nil && !errors.Is(err, io.EOF) || b.until.IsZero() {
 			read <- errors.New("a body without a deadline")
@@ -66,14 +66,14 @@ func TestSilentPeersAreGivenUp(t *testing.T) {
 	}
 }
 
-func TestCallEndsBeforeItsCaller(t *testing.T) {
+func TestServerDeadlinePrecedesCallerDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, c := range []struct{ patience, ends time.Duration }{
-			{10 * time.Second, 10*time.Second - answerMargin},
+			{10 * time.Second, 10*time.Second - responseMargin},
 			{80 * time.Millisecond, 70 * time.Millisecond},
 		} {
 			caller, cancel := context.WithTimeout(t.Context(), c.patience)
-			ctx, stop := early(caller)
+			ctx, stop := withResponseMargin(caller)
 			from := time.Now()
 			<-ctx.Done()
 			if took := time.Since(from); took != c.ends || caller.Err() != nil {
@@ -82,7 +82,7 @@ func TestCallEndsBeforeItsCaller(t *testing.T) {
 			stop()
 			cancel()
 		}
-		ctx, stop := early(t.Context())
+		ctx, stop := withResponseMargin(t.Context())
 		defer stop()
 		if _, ok := ctx.Deadline(); ok {
 			t.Error("a call without a deadline has got one")

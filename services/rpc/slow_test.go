@@ -88,12 +88,12 @@ func (bigPages) Subscribe(ctx context.Context, r *v1.SubscribeRequest, s malachi
 		if err != nil {
 			return err
 		}
-		Sent(ctx)
+		ReleaseScratch(ctx)
 	}
 }
 
 // They also time out and do not delay shutdown.
-func TestReadersThatDoNotRead(t *testing.T) {
+func TestStalledConsumersDoNotBlockOthers(t *testing.T) {
 	inv.Covers(t, "INV-O7", "INV-G6")
 	synctest.Test(t, func(t *testing.T) {
 		closing, ended := make(chan struct{}), make(chan string, 1000)
@@ -103,7 +103,7 @@ func TestReadersThatDoNotRead(t *testing.T) {
 		server := &http.Server{Handler: handler, Protocols: new(http.Protocols)}
 		server.Protocols.SetUnencryptedHTTP2(true)
 		l := &pipes{come: make(chan net.Conn), done: make(chan struct{})}
-		go server.Serve(Patient(l, closing))
+		go server.Serve(WithWriteTimeout(l, closing))
 		defer server.Close()
 		over := func(c *http.Client) malachiv1connect.FetchServiceClient {
 			return malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(c, "http://broker", connecthttp.WithGRPC())))
@@ -138,13 +138,13 @@ func TestReadersThatDoNotRead(t *testing.T) {
 		for range 90 - refused {
 			<-ended
 		}
-		if took := time.Since(began); took < writePatience-time.Second || took > writePatience+time.Second {
+		if took := time.Since(began); took < writeTimeout-time.Second || took > writeTimeout+time.Second {
 			t.Errorf("they were given up after %v", took)
 		}
 		subscribe(lazy)
 		began = time.Now()
 		close(closing)
-		if err := server.Shutdown(t.Context()); err != nil || time.Since(began) > 3*lookAt {
+		if err := server.Shutdown(t.Context()); err != nil || time.Since(began) > 3*stallCheckInterval {
 			t.Errorf("the stop took %v: %v", time.Since(began), err)
 		}
 	})

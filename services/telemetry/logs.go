@@ -35,13 +35,13 @@ func (l *Log) Handle(ctx context.Context, r slog.Record) error {
 		for _, f := range l.derive {
 			to = f(to)
 		}
-		_ = to.Handle(ctx, readable(r)) // it only queues the line
+		_ = to.Handle(ctx, stringifyAttrs(r)) // it only queues the line
 	}
 	return l.Handler.Handle(ctx, r)
 }
 
-// readable converts attributes that OTLP has no type for to strings.
-func readable(r slog.Record) slog.Record {
+// stringifyAttrs converts attributes that OTLP has no type for to strings.
+func stringifyAttrs(r slog.Record) slog.Record {
 	out := slog.NewRecord(r.Time, r.Level, r.Message, r.PC)
 	r.Attrs(func(a slog.Attr) bool {
 		a.Value = a.Value.Resolve()
@@ -76,17 +76,17 @@ func (l *Log) WithGroup(name string) slog.Handler {
 // logs sends lines to a collector.
 type logs struct {
 	sdklog.Exporter
-	way      way
+	guard    exportGuard
 	provider *sdklog.LoggerProvider
 }
 
 // newLogs returns nil unless the environment enables log export. It does not connect.
 func newLogs(ctx context.Context, cfg Config, log *slog.Logger) (*logs, error) {
-	protocol, err := pushWanted(os.Getenv, "LOGS")
+	protocol, err := otlpProtocol(os.Getenv, "LOGS")
 	if err != nil || protocol == "" || cfg.Log == nil {
 		return nil, err
 	}
-	l := &logs{way: way{log: log, what: "logs"}}
+	l := &logs{guard: exportGuard{log: log, signal: "logs"}}
 	if protocol == "grpc" {
 		l.Exporter, err = otlploggrpc.New(ctx)
 	} else {
@@ -95,7 +95,7 @@ func newLogs(ctx context.Context, cfg Config, log *slog.Logger) (*logs, error) {
 	if err != nil {
 		return nil, err
 	}
-	l.provider = sdklog.NewLoggerProvider(sdklog.WithProcessor(sdklog.NewBatchProcessor(l)), sdklog.WithResource(about(cfg)))
+	l.provider = sdklog.NewLoggerProvider(sdklog.WithProcessor(sdklog.NewBatchProcessor(l)), sdklog.WithResource(newResource(cfg)))
 	var h slog.Handler = otelslog.NewHandler(scope, otelslog.WithLoggerProvider(l.provider))
 	cfg.Log.collector.Store(&h)
 	return l, nil
@@ -103,6 +103,6 @@ func newLogs(ctx context.Context, cfg Config, log *slog.Logger) (*logs, error) {
 
 // Export implements sdklog.Exporter. It never fails.
 func (l *logs) Export(ctx context.Context, lines []sdklog.Record) error {
-	l.way.send(ctx, func() error { return l.Exporter.Export(ctx, lines) })
+	l.guard.send(ctx, func() error { return l.Exporter.Export(ctx, lines) })
 	return nil
 }

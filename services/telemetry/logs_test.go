@@ -16,7 +16,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestLogs(t *testing.T) {
+func TestLogsAreExported(t *testing.T) {
 	got := make(chan *colpb.ExportLogsServiceRequest, 10)
 	s := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		var m colpb.ExportLogsServiceRequest

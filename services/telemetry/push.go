@@ -18,56 +18,56 @@ import (
 	"go.opentelemetry.io/otel/sdk/metric/metricdata"
 )
 
-// way hides export errors from the SDK, and logs when an outage starts and ends.
-type way struct {
+// exportGuard hides export errors from the SDK, and logs when an outage starts and ends.
+type exportGuard struct {
 	log     *slog.Logger
-	what    string
+	signal  string
 	reached atomic.Bool // the last export succeeded
-	told    atomic.Bool // the current outage was logged
+	warned  atomic.Bool // the current outage was logged
 	closing atomic.Bool
 }
 
 // send runs an export, skipping it during shutdown if the collector is unreachable.
-func (w *way) send(ctx context.Context, do func() error) {
+func (w *exportGuard) send(ctx context.Context, do func() error) {
 	if w.closing.Load() && !w.reached.Load() {
 		return
 	}
 	err := do()
 	w.reached.Store(err == nil)
 	switch {
-	case err != nil && !w.closing.Load() && w.told.CompareAndSwap(false, true):
-		w.log.WarnContext(ctx, w.what+" do not reach the OpenTelemetry collector; retrying", "error", err)
-	case err == nil && w.told.CompareAndSwap(true, false):
-		w.log.InfoContext(ctx, w.what+" reach the OpenTelemetry collector again")
+	case err != nil && !w.closing.Load() && w.warned.CompareAndSwap(false, true):
+		w.log.WarnContext(ctx, w.signal+" do not reach the OpenTelemetry collector; retrying", "error", err)
+	case err == nil && w.warned.CompareAndSwap(true, false):
+		w.log.InfoContext(ctx, w.signal+" reach the OpenTelemetry collector again")
 	}
 }
 
 // close shuts down a provider. It waits briefly, and only if the last export succeeded.
-func (w *way) close(ctx context.Context, shutdown func(context.Context) error) {
+func (w *exportGuard) close(ctx context.Context, shutdown func(context.Context) error) {
 	w.closing.Store(true)
-	ctx, cancel := context.WithTimeout(ctx, lastPush)
+	ctx, cancel := context.WithTimeout(ctx, finalExportTimeout)
 	defer cancel()
 	if err := shutdown(ctx); err != nil {
-		w.log.DebugContext(ctx, "the last "+w.what+" did not reach the OpenTelemetry collector", "error", err)
+		w.log.DebugContext(ctx, "the last "+w.signal+" did not reach the OpenTelemetry collector", "error", err)
 	}
 }
 
 // push sends metrics to a collector.
 type push struct {
 	sdk.Exporter
-	way way
+	guard exportGuard
 }
 
-// lastPush limits the flush at shutdown.
-const lastPush = time.Second
+// finalExportTimeout limits the flush at shutdown.
+const finalExportTimeout = time.Second
 
 // newPush returns the metric exporter that the environment selects, or nil. It does not connect.
 func newPush(ctx context.Context, log *slog.Logger) (*push, error) {
-	protocol, err := pushWanted(os.Getenv, "METRICS")
+	protocol, err := otlpProtocol(os.Getenv, "METRICS")
 	if err != nil || protocol == "" {
 		return nil, err
 	}
-	p := &push{way: way{log: log, what: "metrics"}}
+	p := &push{guard: exportGuard{log: log, signal: "metrics"}}
 	if protocol == "grpc" {
 		p.Exporter, err = otlpmetricgrpc.New(ctx)
 	} else {
@@ -76,8 +76,8 @@ func newPush(ctx context.Context, log *slog.Logger) (*push, error) {
 	return p, err
 }
 
-// pushWanted returns the OTLP protocol for METRICS, TRACES or LOGS from the standard variables, or "" if export is off. It validates them, because the SDK silently replaces invalid values with defaults.
-func pushWanted(env func(string) string, signal string) (protocol string, err error) {
+// otlpProtocol returns the OTLP protocol for METRICS, TRACES or LOGS from the standard variables, or "" if export is off. It validates them, because the SDK silently replaces invalid values with defaults.
+func otlpProtocol(env func(string) string, signal string) (protocol string, err error) {
 	first := func(names ...string) (string, string) {
 		for _, n := range names {
 			if v := env(n); strings.TrimSpace(v) != "" {
@@ -116,6 +116,6 @@ func CheckEndpoint(s string) error {
 
 // Export implements sdk.Exporter. It never fails.
 func (p *push) Export(ctx context.Context, m *metricdata.ResourceMetrics) error {
-	p.way.send(ctx, func() error { return p.Exporter.Export(ctx, m) })
+	p.guard.send(ctx, func() error { return p.Exporter.Export(ctx, m) })
 	return nil
 }

@@ -13,7 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-func TestPushWanted(t *testing.T) {
+func TestOTLPProtocolFromEnvironment(t *testing.T) {
 	for env, want := range map[string]string{
 		"": "",
 		"OTEL_EXPORTER_OTLP_ENDPOINT=http://c:4318":                                               "http/protobuf",
@@ -36,7 +36,7 @@ func TestPushWanted(t *testing.T) {
 			name, value, _ := strings.Cut(v, "=")
 			vars[name] = value
 		}
-		got, err := pushWanted(func(name string) string { return vars[name] }, "METRICS")
+		got, err := otlpProtocol(func(name string) string { return vars[name] }, "METRICS")
 		if err != nil {
 			got = "error"
 		}
@@ -62,7 +62,7 @@ func collector(t *testing.T, take func(w http.ResponseWriter, m *colpb.ExportMet
 }
 
 // The collector gets the same metrics as Prometheus, with resource attributes.
-func TestPush(t *testing.T) {
+func TestMetricsAreExported(t *testing.T) {
 	names, from := make(chan string, 10000), make(chan string, 10000)
 	collector(t, func(_ http.ResponseWriter, m *colpb.ExportMetricsServiceRequest) {
 		for _, r := range m.GetResourceMetrics() {
@@ -85,7 +85,7 @@ func TestPush(t *testing.T) {
 	}
 }
 
-func TestPushToNobody(t *testing.T) {
+func TestDeadCollectorDoesNotDelayShutdown(t *testing.T) {
 	t.Run("refuses", func(t *testing.T) {
 		calls := make(chan struct{}, 10000)
 		collector(t, func(w http.ResponseWriter, _ *colpb.ExportMetricsServiceRequest) {
@@ -117,7 +117,7 @@ func TestPushToNobody(t *testing.T) {
 	})
 }
 
-func TestWrongPushSettings(t *testing.T) {
+func TestInvalidOTLPSettingsDoNotFailStartup(t *testing.T) {
 	t.Setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")
 	t.Setenv("OTEL_EXPORTER_OTLP_PROTOCOL", "smoke")
 	var said strings.Builder

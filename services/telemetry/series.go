@@ -14,8 +14,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// topics exports per-topic counters to Prometheus and OTLP. With ten counters for a thousand topics, SDK instruments would double the scrape time.
-type topics struct {
+// topicCollector exports per-topic counters to Prometheus and OTLP. With ten counters for a thousand topics, SDK instruments would double the scrape time.
+type topicCollector struct {
 	flows *flows
 	start time.Time
 	name  atomic.Pointer[func(storage.TopicUID) (string, bool)] // nil until the broker is open
@@ -57,8 +57,8 @@ var counters = func() []counter {
 	return all
 }()
 
-// each yields the counters of each existing topic that was used through this broker, and then the overflow.
-func (s *topics) each(yield func(topic string, t *tallies)) {
+// forEachTopic yields the counters of each existing topic that was used through this broker, and then the overflow.
+func (s *topicCollector) forEachTopic(yield func(topic string, t *tallies)) {
 	name := s.name.Load()
 	if name == nil {
 		return
@@ -69,19 +69,19 @@ func (s *topics) each(yield func(topic string, t *tallies)) {
 			yield(topic, &t)
 		}
 	}
-	yield(others, &rest)
+	yield(overflowLabel, &rest)
 }
 
 // Describe implements prometheus.Collector.
-func (s *topics) Describe(out chan<- *prometheus.Desc) {
+func (s *topicCollector) Describe(out chan<- *prometheus.Desc) {
 	for i := range counters {
 		out <- counters[i].desc
 	}
 }
 
 // Collect implements prometheus.Collector.
-func (s *topics) Collect(out chan<- prometheus.Metric) {
-	s.each(func(topic string, t *tallies) {
+func (s *topicCollector) Collect(out chan<- prometheus.Metric) {
+	s.forEachTopic(func(topic string, t *tallies) {
 		for i := range counters {
 			if c := &counters[i]; *c.of(t) != (tally{}) {
 				out <- prometheus.MustNewConstMetric(c.desc, prometheus.CounterValue, c.read(c.of(t)), topic)
@@ -91,9 +91,9 @@ func (s *topics) Collect(out chan<- prometheus.Metric) {
 }
 
 // Produce implements sdk.Producer.
-func (s *topics) Produce(context.Context) ([]metricdata.ScopeMetrics, error) {
+func (s *topicCollector) Produce(context.Context) ([]metricdata.ScopeMetrics, error) {
 	now, points := time.Now(), make([][]metricdata.DataPoint[float64], len(counters))
-	s.each(func(topic string, t *tallies) {
+	s.forEachTopic(func(topic string, t *tallies) {
 		of := attribute.NewSet(attribute.String("topic", topic))
 		for i := range counters {
 			if c := &counters[i]; *c.of(t) != (tally{}) {

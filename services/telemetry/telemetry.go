@@ -53,8 +53,8 @@ type Telemetry struct {
 	fetchBytes     metric.Int64Counter
 
 	flows  flows
-	topics topics
-	disk   pace
+	topics topicCollector
+	disk   fillEstimator
 
 	options sync.Map // callKey or outcome -> metric.MeasurementOption, so that recording allocates nothing
 }
@@ -72,13 +72,13 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 	if err != nil {
 		return nil, fmt.Errorf("make prometheus exporter: %w", err)
 	}
-	t.topics = topics{flows: &t.flows, start: time.Now()}
+	t.topics = topicCollector{flows: &t.flows, start: time.Now()}
 	t.registry.MustRegister(&t.topics)
 	options := []sdk.Option{sdk.WithReader(exporter), sdk.WithExemplarFilter(exemplar.AlwaysOffFilter)} // no measurement is made within a span
 	if t.push, err = newPush(context.Background(), log); err != nil {
 		log.Warn("metrics are not pushed to an OpenTelemetry collector", "error", err)
 	} else if t.push != nil {
-		options = append(options, sdk.WithReader(sdk.NewPeriodicReader(t.push, sdk.WithProducer(&t.topics))), sdk.WithResource(about(cfg)))
+		options = append(options, sdk.WithReader(sdk.NewPeriodicReader(t.push, sdk.WithProducer(&t.topics))), sdk.WithResource(newResource(cfg)))
 	}
 	t.provider = sdk.NewMeterProvider(options...)
 	if t.traces, err = newTraces(context.Background(), cfg, log, &t.topics); err != nil {
@@ -95,8 +95,8 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 		bounds []float64
 	}{
 		{&t.calls, "malachi.rpc.duration", "Server-side duration of API calls.", []float64{.0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60}},
-		{&t.quorum, "malachi.quorum.wait", "Time from the arrival of a batch at the primary until a quorum has fsynced it.", fine},
-		{&t.barrier, "malachi.journal.barrier.duration", "Fsync latency of journal group commits.", fine},
+		{&t.quorum, "malachi.quorum.wait", "Time from the arrival of a batch at the primary until a quorum has fsynced it.", diskLatencyBuckets},
+		{&t.barrier, "malachi.journal.barrier.duration", "Fsync latency of journal group commits.", diskLatencyBuckets},
 		{&t.requests, "malachi.bucket.request.duration", "Duration of bucket requests by operation, outcome and price class. For gets, time to first byte.", []float64{.01, .05, .1, .5, 1, 5, 30}},
 	} {
 		if *h.to, err = m.Float64Histogram(h.name, metric.WithUnit("s"), metric.WithDescription(h.about), metric.WithExplicitBucketBoundaries(h.bounds...)); err != nil {
@@ -122,11 +122,11 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 	return t, nil
 }
 
-// fine are histogram bounds in seconds.
-var fine = []float64{.0001, .00025, .0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10}
+// diskLatencyBuckets are histogram bounds in seconds.
+var diskLatencyBuckets = []float64{.0001, .00025, .0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10}
 
-// about describes this broker to a collector. Environment attributes take precedence.
-func about(cfg Config) *resource.Resource {
+// newResource describes this broker to a collector. Environment attributes take precedence.
+func newResource(cfg Config) *resource.Resource {
 	own := resource.NewSchemaless(attribute.String("service.name", "malachi"), attribute.String("service.version", cfg.Version), attribute.String("service.instance.id", cfg.Instance))
 	if r, err := resource.Merge(own, resource.Environment()); err == nil {
 		return r
@@ -150,13 +150,13 @@ func (t *Telemetry) Requested(operation string, err error, took time.Duration) {
 	o, ok := t.options.Load(key)
 	if !ok {
 		o, _ = t.options.LoadOrStore(key, metric.WithAttributeSet(attribute.NewSet(
-			attribute.String("operation", strings.ReplaceAll(operation, " ", "_")), attribute.String("outcome", key.outcome), attribute.String("class", class(operation)))))
+			attribute.String("operation", strings.ReplaceAll(operation, " ", "_")), attribute.String("outcome", key.outcome), attribute.String("class", priceClass(operation)))))
 	}
 	t.requests.Record(context.Background(), took.Seconds(), o.(metric.MeasurementOption))
 }
 
-// class returns an operation's S3 pricing class. Listings are billed as writes.
-func class(operation string) string {
+// priceClass returns an operation's S3 pricing class. Listings are billed as writes.
+func priceClass(operation string) string {
 	switch operation {
 	case "get", "head", "rules":
 		return "read"
@@ -221,14 +221,14 @@ func (t *Telemetry) Handler() http.Handler {
 // Close shuts down the providers without waiting for an unreachable collector.
 func (t *Telemetry) Close(ctx context.Context) error {
 	if t.logs != nil {
-		t.logs.way.close(ctx, t.logs.provider.Shutdown)
+		t.logs.guard.close(ctx, t.logs.provider.Shutdown)
 	}
 	if t.traces != nil {
-		t.traces.way.close(ctx, t.traces.provider.Shutdown)
+		t.traces.guard.close(ctx, t.traces.provider.Shutdown)
 	}
 	if t.push == nil {
 		return t.provider.Shutdown(ctx)
 	}
-	t.push.way.close(ctx, t.provider.Shutdown)
+	t.push.guard.close(ctx, t.provider.Shutdown)
 	return nil
 }

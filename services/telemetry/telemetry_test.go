@@ -133,7 +133,7 @@ func TestSeriesAreBounded(t *testing.T) {
 	}
 }
 
-func TestFailuresCountApart(t *testing.T) {
+func TestFailuresAreNotCountedAsTraffic(t *testing.T) {
 	m := opened(t, 0)
 	m.Produced(uid(1), 7, 70, "ok", time.Second)
 	m.Produced(uid(1), 5, 50, "NO_QUORUM", time.Minute)
@@ -151,27 +151,27 @@ func TestFailuresCountApart(t *testing.T) {
 	}
 }
 
-func TestDiskLeft(t *testing.T) {
-	var p pace
+func TestTimeToFullUsesLastHour(t *testing.T) {
+	var p fillEstimator
 	now, free := time.Unix(1_800_000_000, 0), uint64(1000e9)
 	for range 60 { // 1 GB a minute
 		now, free = now.Add(time.Minute), free-1e9
-		p.left(now, free, 40e9)
+		p.timeToFull(now, free, 40e9)
 	}
-	if left := p.left(now, free, 40e9); left < 895*time.Minute || left > 905*time.Minute {
+	if left := p.timeToFull(now, free, 40e9); left < 895*time.Minute || left > 905*time.Minute {
 		t.Errorf("900 minutes are told as %v", left)
 	}
-	if left := p.left(now, 40e9, 40e9); left != 0 {
+	if left := p.timeToFull(now, 40e9, 40e9); left != 0 {
 		t.Errorf("a full disk has %v left", left)
 	}
 	for range 600 {
 		now = now.Add(time.Minute)
-		p.left(now, free, 40e9)
+		p.timeToFull(now, free, 40e9)
 	}
-	if left := p.left(now, free, 40e9); left < 30*24*time.Hour {
+	if left := p.timeToFull(now, free, 40e9); left < 30*24*time.Hour {
 		t.Errorf("ten hours after the last growth %v are left", left)
 	}
-	if left := (&pace{}).left(now, free, 40e9); left != leftMost {
+	if left := (&fillEstimator{}).timeToFull(now, free, 40e9); left != maxTimeToFull {
 		t.Errorf("of a disk that nobody has watched %v are left", left)
 	}
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// rateOver is the age at which an event's weight has decayed to 1/e.
-const rateOver = 10 * time.Second
+// rateTimeConstant is the age at which an event's weight has decayed to 1/e.
+const rateTimeConstant = 10 * time.Second
 
 // Rate is records and bytes a second.
 type Rate struct{ Records, Bytes float64 }
@@ -23,10 +23,10 @@ type rate struct {
 
 // add records an event and returns the current rate.
 func (r *rate) add(now time.Time, records, bytes int) Rate {
-	kept := math.Exp(-float64(max(0, now.Sub(r.last))) / float64(rateOver))
+	kept := math.Exp(-float64(max(0, now.Sub(r.last))) / float64(rateTimeConstant))
 	r.last = now
 	r.sum = Rate{r.sum.Records*kept + float64(records), r.sum.Bytes*kept + float64(bytes)}
-	return Rate{r.sum.Records / rateOver.Seconds(), r.sum.Bytes / rateOver.Seconds()}
+	return Rate{r.sum.Records / rateTimeConstant.Seconds(), r.sum.Bytes / rateTimeConstant.Seconds()}
 }
 
 // tally holds cumulative produce or fetch counters.
@@ -57,13 +57,13 @@ type flow struct {
 
 // flows tracks the traffic of active topics. The zero UID holds the total. It is safe for concurrent use.
 type flows struct {
-	mu sync.Mutex
-	of map[storage.TopicUID]*flow
-	// tidy is the size at which idle topics are dropped.
-	tidy int
-	// named counts topics with their own series. Topics beyond maxSeries share one and stay there, because counters must not decrease.
-	named  int
-	others tallies
+	mu      sync.Mutex
+	byTopic map[storage.TopicUID]*flow
+	// pruneAt is the size at which idle topics are dropped.
+	pruneAt int
+	// namedSeries counts topics with their own series. Topics beyond maxSeries share one and stay there, because counters must not decrease.
+	namedSeries int
+	others      tallies
 }
 
 const (
@@ -76,45 +76,45 @@ func (f *flows) add(topic storage.TopicUID, now time.Time, count func(*flow)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, id := range []storage.TopicUID{{}, topic} {
-		if f.of[id] == nil {
-			f.open(id, now)
+		if f.byTopic[id] == nil {
+			f.addTopic(id, now)
 		}
-		count(f.of[id])
+		count(f.byTopic[id])
 	}
 }
 
-// open starts tracking a topic, first dropping idle ones if there are many. Called with mu held.
-func (f *flows) open(id storage.TopicUID, now time.Time) {
-	if len(f.of) >= max(f.tidy, minFlows) {
-		maps.DeleteFunc(f.of, func(id storage.TopicUID, e *flow) bool {
+// addTopic starts tracking a topic, first dropping idle ones if there are many. Called with mu held.
+func (f *flows) addTopic(id storage.TopicUID, now time.Time) {
+	if len(f.byTopic) >= max(f.pruneAt, minFlows) {
+		maps.DeleteFunc(f.byTopic, func(id storage.TopicUID, e *flow) bool {
 			idle := !id.IsZero() && e.written.add(now, 0, 0).Records+e.read.add(now, 0, 0).Records < 0.01
 			if idle && e.total != &f.others {
-				f.named--
+				f.namedSeries--
 			}
 			return idle
 		})
-		f.tidy = 2 * len(f.of)
+		f.pruneAt = 2 * len(f.byTopic)
 	}
-	if f.of == nil {
-		f.of = map[storage.TopicUID]*flow{}
+	if f.byTopic == nil {
+		f.byTopic = map[storage.TopicUID]*flow{}
 	}
 	e := &flow{total: &f.others}
 	switch {
 	case id.IsZero():
 		e.total = &tallies{} // totals are exported by other instruments
-	case f.named < maxSeries:
+	case f.namedSeries < maxSeries:
 		e.total = &tallies{}
-		f.named++
+		f.namedSeries++
 	}
-	f.of[id] = e
+	f.byTopic[id] = e
 }
 
 // totals are the counters of each topic that has its own, and of all others together.
 func (f *flows) totals() (of map[storage.TopicUID]tallies, others tallies) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	of = make(map[storage.TopicUID]tallies, f.named)
-	for id, e := range f.of {
+	of = make(map[storage.TopicUID]tallies, f.namedSeries)
+	for id, e := range f.byTopic {
 		if !id.IsZero() && e.total != &f.others {
 			of[id] = *e.total
 		}
@@ -126,7 +126,7 @@ func (f *flows) totals() (of map[storage.TopicUID]tallies, others tallies) {
 func (t *Telemetry) Flow(topic storage.TopicUID) (written, read Rate) {
 	t.flows.mu.Lock()
 	defer t.flows.mu.Unlock()
-	if f := t.flows.of[topic]; f != nil {
+	if f := t.flows.byTopic[topic]; f != nil {
 		now := time.Now()
 		return f.written.add(now, 0, 0), f.read.add(now, 0, 0)
 	}

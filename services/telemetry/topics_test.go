@@ -8,7 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestRateFollowsWhatHappens(t *testing.T) {
+func TestRateTracksTraffic(t *testing.T) {
 	var r rate
 	now := time.Unix(1_800_000_000, 0)
 	for range 1000 { // 100 s of 50 records in 5000 bytes a second
@@ -31,7 +31,7 @@ func TestRatesOfIdleTopicsAreForgotten(t *testing.T) {
 		now = now.Add(time.Second)
 		f.add(storage.TopicUID{1, byte(i), byte(i >> 8), byte(i >> 16)}, now, func(e *flow) { e.written.add(now, 1, 1) })
 	}
-	if len(f.of) > 2*minFlows || f.of[storage.TopicUID{}].written.add(now, 0, 0).Records < 0.9 {
-		t.Errorf("%d rates are kept, all topics together have %+v", len(f.of), f.of[storage.TopicUID{}])
+	if len(f.byTopic) > 2*minFlows || f.byTopic[storage.TopicUID{}].written.add(now, 0, 0).Records < 0.9 {
+		t.Errorf("%d rates are kept, all topics together have %+v", len(f.byTopic), f.byTopic[storage.TopicUID{}])
 	}
 }

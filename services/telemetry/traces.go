@@ -22,22 +22,22 @@ import (
 // traces creates spans for batches whose first record has a sampled W3C traceparent header. The context travels in the record, so each broker reports independently.
 type traces struct {
 	sdktrace.SpanExporter
-	way      way
+	guard    exportGuard
 	provider *sdktrace.TracerProvider
 	tracer   trace.Tracer
-	topics   *topics
+	topics   *topicCollector
 
-	mu     sync.Mutex
-	second int64
-	looked int // in the current second
+	mu             sync.Mutex
+	second         int64
+	inspectedBytes int // in the current second
 }
 
-// maxLooked limits the batch bytes decoded per second, to about 1% of a core. Further batches are not traced.
-const maxLooked = 8 << 20
+// maxInspectedBytes limits the batch bytes decoded per second, to about 1% of a core. Further batches are not traced.
+const maxInspectedBytes = 8 << 20
 
 // newTraces returns nil unless the environment enables tracing. It does not connect.
-func newTraces(ctx context.Context, cfg Config, log *slog.Logger, names *topics) (*traces, error) {
-	protocol, err := pushWanted(os.Getenv, "TRACES")
+func newTraces(ctx context.Context, cfg Config, log *slog.Logger, names *topicCollector) (*traces, error) {
+	protocol, err := otlpProtocol(os.Getenv, "TRACES")
 	if err != nil || protocol == "" {
 		return nil, err
 	}
@@ -45,39 +45,39 @@ func newTraces(ctx context.Context, cfg Config, log *slog.Logger, names *topics)
 	if protocol == "grpc" {
 		client = otlptracegrpc.NewClient()
 	}
-	t := &traces{way: way{log: log, what: "traces"}, topics: names}
+	t := &traces{guard: exportGuard{log: log, signal: "traces"}, topics: names}
 	if t.SpanExporter, err = otlptrace.New(ctx, client); err != nil {
 		return nil, err
 	}
-	t.provider = sdktrace.NewTracerProvider(sdktrace.WithBatcher(t), sdktrace.WithResource(about(cfg)), sdktrace.WithSampler(sdktrace.ParentBased(sdktrace.NeverSample())))
+	t.provider = sdktrace.NewTracerProvider(sdktrace.WithBatcher(t), sdktrace.WithResource(newResource(cfg)), sdktrace.WithSampler(sdktrace.ParentBased(sdktrace.NeverSample())))
 	t.tracer = t.provider.Tracer(scope)
 	return t, nil
 }
 
 // ExportSpans implements sdktrace.SpanExporter. It never fails.
 func (t *traces) ExportSpans(ctx context.Context, spans []sdktrace.ReadOnlySpan) error {
-	t.way.send(ctx, func() error { return t.SpanExporter.ExportSpans(ctx, spans) })
+	t.guard.send(ctx, func() error { return t.SpanExporter.ExportSpans(ctx, spans) })
 	return nil
 }
 
-// look reports whether a batch fits in this second's decoding budget.
-func (t *traces) look(now time.Time, size int) bool {
+// allowInspection reports whether a batch fits in this second's decoding budget.
+func (t *traces) allowInspection(now time.Time, size int) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if s := now.Unix(); s != t.second {
-		t.second, t.looked = s, 0
+		t.second, t.inspectedBytes = s, 0
 	}
-	if t.looked > 0 && t.looked+size > maxLooked {
+	if t.inspectedBytes > 0 && t.inspectedBytes+size > maxInspectedBytes {
 		return false
 	}
-	t.looked += size
+	t.inspectedBytes += size
 	return true
 }
 
-// parent returns the trace context of a batch's first record, if it is sampled.
-func (t *traces) parent(b []byte) (context.Context, bool) {
+// sampledParent returns the trace context of a batch's first record, if it is sampled.
+func (t *traces) sampledParent(b []byte) (context.Context, bool) {
 	h, err := batch.ParseHeader(b)
-	if err != nil || !t.look(time.Now(), int(h.PlainBytes)) {
+	if err != nil || !t.allowInspection(time.Now(), int(h.PlainBytes)) {
 		return nil, false
 	}
 	var d batch.Decoder
@@ -94,8 +94,8 @@ func (t *traces) parent(b []byte) (context.Context, bool) {
 	return nil, false
 }
 
-// span records a completed span.
-func (t *traces) span(ctx context.Context, name string, topic storage.TopicUID, kind trace.SpanKind, from, to time.Time) context.Context {
+// recordSpan records a completed span.
+func (t *traces) recordSpan(ctx context.Context, name string, topic storage.TopicUID, kind trace.SpanKind, from, to time.Time) context.Context {
 	if of := t.topics.name.Load(); of != nil {
 		if topic, ok := (*of)(topic); ok {
 			name += " " + topic
@@ -106,9 +106,9 @@ func (t *traces) span(ctx context.Context, name string, topic storage.TopicUID, 
 	return ctx
 }
 
-// produced records a committed batch's produce span, with a child span for the quorum wait.
-func (t *traces) produced(topic storage.TopicUID, b []byte, began time.Time, appended storage.Time) {
-	ctx, ok := t.parent(b)
+// traceProduce records a committed batch's produce span, with a child span for the quorum wait.
+func (t *traces) traceProduce(topic storage.TopicUID, b []byte, began time.Time, appended storage.Time) {
+	ctx, ok := t.sampledParent(b)
 	if !ok {
 		return
 	}
@@ -116,13 +116,13 @@ func (t *traces) produced(topic storage.TopicUID, b []byte, began time.Time, app
 	if from.Before(began) || from.After(now) { // another broker's clock, or a duplicate
 		from = began
 	}
-	t.span(t.span(ctx, "produce", topic, trace.SpanKindServer, began, now), "quorum", topic, trace.SpanKindInternal, from, now)
+	t.recordSpan(t.recordSpan(ctx, "produce", topic, trace.SpanKindServer, began, now), "quorum", topic, trace.SpanKindInternal, from, now)
 }
 
-// fetched records a fetch span for the first batch of a page.
-func (t *traces) fetched(topic storage.TopicUID, b []byte, began time.Time) {
-	if ctx, ok := t.parent(b); ok {
-		t.span(ctx, "fetch", topic, trace.SpanKindServer, began, time.Now())
+// traceFetch records a fetch span for the first batch of a page.
+func (t *traces) traceFetch(topic storage.TopicUID, b []byte, began time.Time) {
+	if ctx, ok := t.sampledParent(b); ok {
+		t.recordSpan(ctx, "fetch", topic, trace.SpanKindServer, began, time.Now())
 	}
 }
 
@@ -131,5 +131,5 @@ func (t *Telemetry) Traces() (produced func(topic storage.TopicUID, b []byte, be
 	if t.traces == nil {
 		return nil, nil
 	}
-	return t.traces.produced, t.traces.fetched
+	return t.traces.traceProduce, t.traces.traceFetch
 }

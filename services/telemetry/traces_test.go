@@ -80,14 +80,14 @@ func TestTraces(t *testing.T) {
 }
 
 // One batch per second is always allowed.
-func TestTracesTakeLittleTime(t *testing.T) {
+func TestTraceInspectionIsRateLimited(t *testing.T) {
 	tr, now := &traces{}, time.Unix(1_800_000_000, 0)
-	if !tr.look(now, 2*maxLooked) || tr.look(now, 1) || !tr.look(now.Add(time.Second), maxLooked/2) || !tr.look(now.Add(time.Second), maxLooked/2) || tr.look(now.Add(time.Second), 1) {
+	if !tr.allowInspection(now, 2*maxInspectedBytes) || tr.allowInspection(now, 1) || !tr.allowInspection(now.Add(time.Second), maxInspectedBytes/2) || !tr.allowInspection(now.Add(time.Second), maxInspectedBytes/2) || tr.allowInspection(now.Add(time.Second), 1) {
 		t.Error("not bounded")
 	}
 }
 
-func TestNoTraces(t *testing.T) {
+func TestTracingIsOffByDefault(t *testing.T) {
 	if written, read := opened(t, 0).Traces(); written != nil || read != nil {
 		t.Error("traces are made and nobody asked for them")
 	}

@@ -27,19 +27,19 @@ type KeyFile struct {
 
 // OpenKeys reads the file. Errors: *FileError.
 func OpenKeys(path string, deps Deps) (*KeyFile, error) {
-	k := &KeyFile{path: path, deps: deps.withDefaults(), stamps: look(path)}
+	k := &KeyFile{path: path, deps: deps.withDefaults(), stamps: statFiles(path)}
 	keys, err := readKeys(path)
 	if err != nil {
 		return nil, err
 	}
 	k.keys.Store(&keys)
-	warnOpen(k.deps, "gossip keys", path)
+	warnIfWorldReadable(k.deps, "gossip keys", path)
 	return k, nil
 }
 
 func readKeys(path string) ([][]byte, error) {
 	const what = "gossip keys"
-	b, err := read(what, path)
+	b, err := readFile(what, path)
 	if err != nil {
 		return nil, err
 	}
@@ -80,7 +80,7 @@ func (k *KeyFile) Keys() [][]byte { return *k.keys.Load() }
 func (k *KeyFile) Reload(use func([][]byte) error) (bool, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	stamps := look(k.path)
+	stamps := statFiles(k.path)
 	if stamps.same(k.stamps) {
 		return false, nil
 	}
@@ -97,14 +97,14 @@ func (k *KeyFile) Reload(use func([][]byte) error) (bool, error) {
 		return false, err
 	}
 	k.keys.Store(&keys)
-	warnOpen(k.deps, "gossip keys", k.path)
+	warnIfWorldReadable(k.deps, "gossip keys", k.path)
 	k.deps.Logger.Info("gossip keys reloaded", "file", k.path, "keys", len(keys))
 	return true, nil
 }
 
 // Run calls Reload every few seconds until ctx is done. It returns nil.
 func (k *KeyFile) Run(ctx context.Context, use func([][]byte) error) error {
-	return every(ctx, func() { _, _ = k.Reload(use) }) // Reload has logged it
+	return reloadLoop(ctx, func() { _, _ = k.Reload(use) }) // Reload has logged it
 }
 
 // Check validates the files as startup would, and reports each problem as a *FileError. host and names are as in Source.RequireHost and Source.RequireBrokerNames.
@@ -113,7 +113,7 @@ func Check(files Files, host string, names []string, gossipKeys string) error {
 	if files != (Files{}) {
 		s, err := Open(files, Deps{})
 		if err == nil {
-			err = errors.Join(s.Require(host), s.Expect(names))
+			err = errors.Join(s.RequireHost(host), s.RequireBrokerNames(names))
 		}
 		faults = append(faults, err)
 	}

@@ -15,47 +15,47 @@ import (
 // handshakeByte is how a TLS connection begins; no HTTP request does.
 const handshakeByte = 0x16
 
-// strangerEvery rate-limits a listener's TLS mismatch warnings.
-const strangerEvery = time.Minute
+// mismatchLogInterval rate-limits a listener's TLS mismatch warnings.
+const mismatchLogInterval = time.Minute
 
-// Watch wraps a raw listener to log, at most once a minute, plaintext peers on a TLS port and TLS peers on a plaintext port. It does not alter the traffic. name identifies the port in the log.
-func Watch(l net.Listener, name string, tls bool, deps Deps) net.Listener {
-	return &watched{Listener: l, name: name, tls: tls, deps: deps.withDefaults()}
+// LogTLSMismatches wraps a raw listener to log, at most once a minute, plaintext peers on a TLS port and TLS peers on a plaintext port. It does not alter the traffic. name identifies the port in the log.
+func LogTLSMismatches(l net.Listener, name string, tls bool, deps Deps) net.Listener {
+	return &mismatchListener{Listener: l, name: name, tls: tls, deps: deps.withDefaults()}
 }
 
-type watched struct {
+type mismatchListener struct {
 	net.Listener
 	name string
 	tls  bool
 	deps Deps
 
-	mu      sync.Mutex
-	told    time.Time
-	untold  int
-	hasTold bool
+	mu         sync.Mutex
+	lastLogged time.Time
+	suppressed int
+	hasLogged  bool
 }
 
 // Accept implements net.Listener.
-func (l *watched) Accept() (net.Conn, error) {
+func (l *mismatchListener) Accept() (net.Conn, error) {
 	c, err := l.Listener.Accept()
 	if err != nil {
 		return nil, err
 	}
-	return &watchedConn{Conn: c, of: l}, nil
+	return &mismatchConn{Conn: c, listener: l}, nil
 }
 
-type watchedConn struct {
+type mismatchConn struct {
 	net.Conn
-	of      *watched
-	begun   atomic.Bool
-	refused atomic.Bool // a peer without TLS at a TLS port
+	listener *mismatchListener
+	begun    atomic.Bool
+	refused  atomic.Bool // a peer without TLS at a TLS port
 }
 
-// refusalPatience limits the wait for a rejected peer to read its response.
-const refusalPatience = time.Second
+// lingerTimeout limits the wait for a rejected peer to read its response.
+const lingerTimeout = time.Second
 
 // CloseWrite half-closes the connection, so that a peer that is still sending can read the response.
-func (c *watchedConn) CloseWrite() error {
+func (c *mismatchConn) CloseWrite() error {
 	if w, ok := c.Conn.(interface{ CloseWrite() error }); ok {
 		return w.CloseWrite()
 	}
@@ -63,33 +63,33 @@ func (c *watchedConn) CloseWrite() error {
 }
 
 // Close implements net.Conn. It drains a rejected peer first, because a connection reset would discard the error response.
-func (c *watchedConn) Close() error {
-	if c.refused.CompareAndSwap(true, false) && c.CloseWrite() == nil && c.SetReadDeadline(time.Now().Add(refusalPatience)) == nil {
+func (c *mismatchConn) Close() error {
+	if c.refused.CompareAndSwap(true, false) && c.CloseWrite() == nil && c.SetReadDeadline(time.Now().Add(lingerTimeout)) == nil {
 		_, _ = io.CopyN(io.Discard, c.Conn, 1<<20) // until the peer closes, or long enough
 	}
 	return c.Conn.Close()
 }
 
 // Read implements net.Conn.
-func (c *watchedConn) Read(b []byte) (int, error) {
+func (c *mismatchConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
-	if n > 0 && !c.begun.Load() && c.begun.CompareAndSwap(false, true) && (b[0] == handshakeByte) != c.of.tls {
-		c.refused.Store(c.of.tls)
-		c.of.stranger(c.RemoteAddr().String())
+	if n > 0 && !c.begun.Load() && c.begun.CompareAndSwap(false, true) && (b[0] == handshakeByte) != c.listener.tls {
+		c.refused.Store(c.listener.tls)
+		c.listener.logMismatch(c.RemoteAddr().String())
 	}
 	return n, err
 }
 
-func (l *watched) stranger(peer string) {
+func (l *mismatchListener) logMismatch(peer string) {
 	now := l.deps.Now()
 	l.mu.Lock()
-	if l.hasTold && now.Sub(l.told) < strangerEvery {
-		l.untold++
+	if l.hasLogged && now.Sub(l.lastLogged) < mismatchLogInterval {
+		l.suppressed++
 		l.mu.Unlock()
 		return
 	}
-	more := l.untold
-	l.told, l.untold, l.hasTold = now, 0, true
+	more := l.suppressed
+	l.lastLogged, l.suppressed, l.hasLogged = now, 0, true
 	l.mu.Unlock()
 	text := "a peer without TLS called a TLS port and is refused: give it the TLS files, or the right address"
 	if !l.tls {

@@ -88,7 +88,7 @@ func TestKeyFile(t *testing.T) {
 	}
 }
 
-func TestStrangersAreTold(t *testing.T) {
+func TestTLSMismatchIsLogged(t *testing.T) {
 	now := time.Date(2026, 11, 1, 0, 0, 0, 0, time.UTC)
 	for _, c := range []struct {
 		tls             bool
@@ -102,7 +102,7 @@ func TestStrangersAreTold(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		w := Watch(l, "rpc", c.tls, Deps{Logger: log.logger(), Now: func() time.Time { return now }})
+		w := LogTLSMismatches(l, "rpc", c.tls, Deps{Logger: log.logger(), Now: func() time.Time { return now }})
 		send := func(text string) {
 			t.Helper()
 			out, err := net.Dial("tcp", l.Addr().String())
@@ -133,7 +133,7 @@ func TestStrangersAreTold(t *testing.T) {
 		if log.count(c.line) != 1 || log.count("\n") != 1 || log.count("port=rpc") != 1 || log.count("peer=127.0.0.1") != 1 {
 			t.Fatalf("three strangers: %s", log.text())
 		}
-		now = now.Add(strangerEvery)
+		now = now.Add(mismatchLogInterval)
 		send(c.bad)
 		if log.count(c.line) != 2 || log.count("more_before=2") != 1 {
 			t.Fatalf("a minute later: %s", log.text())
@@ -156,7 +156,7 @@ func TestWatchUnderTLS(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	on := tls.NewListener(Watch(l, "rpc", true, Deps{Logger: log.logger()}), a.MutualServer())
+	on := tls.NewListener(LogTLSMismatches(l, "rpc", true, Deps{Logger: log.logger()}), a.MutualServer())
 	defer on.Close()
 	done := make(chan error, 1)
 	go func() {

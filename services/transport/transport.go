@@ -28,8 +28,8 @@ import (
 )
 
 const (
-	// lookEvery is how often files are checked for changes.
-	lookEvery = 3 * time.Second
+	// reloadInterval is how often files are checked for changes.
+	reloadInterval = 3 * time.Second
 	// maxFileBytes bounds what is read of a file.
 	maxFileBytes = 1 << 20
 	// expiryWarning is how long before a certificate expires the daily warning starts.
@@ -98,37 +98,37 @@ type material struct {
 
 // Source holds a broker's current certificate, key and CAs.
 type Source struct {
-	files Files
-	deps  Deps
-	now   atomic.Pointer[material]
+	files   Files
+	deps    Deps
+	current atomic.Pointer[material]
 
-	mu      sync.Mutex // serializes Reload and RequireHost
-	stamps  stamps
-	host    string   // required name of this certificate, if set
-	names   []string // allowed broker names, or nil for any; set before serving
-	expires time.Time
+	mu                sync.Mutex // serializes Reload and RequireHost
+	stamps            stamps
+	host              string   // required name of this certificate, if set
+	names             []string // allowed broker names, or nil for any; set before serving
+	lastExpiryWarning time.Time
 }
 
 // Open reads the files. Errors: *FileError.
 func Open(files Files, deps Deps) (*Source, error) {
 	s := &Source{files: files, deps: deps.withDefaults()}
-	s.stamps = look(files.Cert, files.Key, files.CA)
+	s.stamps = statFiles(files.Cert, files.Key, files.CA)
 	m, err := s.load()
 	if err != nil {
 		return nil, err
 	}
-	s.now.Store(m)
-	warnOpen(s.deps, "private key", files.Key)
+	s.current.Store(m)
+	warnIfWorldReadable(s.deps, "private key", files.Key)
 	return s, nil
 }
 
 // load reads and checks the files against each other.
 func (s *Source) load() (*material, error) {
-	certPEM, err := read("certificate", s.files.Cert)
+	certPEM, err := readFile("certificate", s.files.Cert)
 	if err != nil {
 		return nil, err
 	}
-	keyPEM, err := read("private key", s.files.Key)
+	keyPEM, err := readFile("private key", s.files.Key)
 	if err != nil {
 		return nil, err
 	}
@@ -156,22 +156,22 @@ func (s *Source) load() (*material, error) {
 			Advice: "check this machine's clock, or the certificate",
 		}
 	}
-	if err := s.named(m); err != nil || s.files.CA == "" {
+	if err := s.checkHostname(m); err != nil || s.files.CA == "" {
 		return m, err
 	}
-	return m, s.loadAuthorities(m)
+	return m, s.loadAndVerifyCAs(m)
 }
 
-// Require requires the current and all reloaded certificates to be valid for host, a name or IP address. Errors: *FileError.
-func (s *Source) Require(host string) error {
+// RequireHost requires the current and all reloaded certificates to be valid for host, a name or IP address. Errors: *FileError.
+func (s *Source) RequireHost(host string) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.host = host
-	return s.named(s.now.Load())
+	return s.checkHostname(s.current.Load())
 }
 
-// named checks that the certificate is valid for the advertised host.
-func (s *Source) named(m *material) error {
+// checkHostname checks that the certificate is valid for the advertised host.
+func (s *Source) checkHostname(m *material) error {
 	if s.host == "" {
 		return nil
 	}
@@ -183,9 +183,9 @@ func (s *Source) named(m *material) error {
 		Advice: "add the host to its subjectAltName, or correct advertise", Cause: err}
 }
 
-// Authorities reads the certificates of a PEM file. Errors: *FileError.
-func Authorities(path string) (*x509.CertPool, error) {
-	b, err := read("CA", path)
+// LoadCAs reads the certificates of a PEM file. Errors: *FileError.
+func LoadCAs(path string) (*x509.CertPool, error) {
+	b, err := readFile("CA", path)
 	if err != nil {
 		return nil, err
 	}
@@ -196,9 +196,9 @@ func Authorities(path string) (*x509.CertPool, error) {
 	return roots, nil
 }
 
-// loadAuthorities loads the CA file and checks that peers with the same CAs will accept this certificate.
-func (s *Source) loadAuthorities(m *material) error {
-	roots, err := Authorities(s.files.CA)
+// loadAndVerifyCAs loads the CA file and checks that peers with the same CAs will accept this certificate.
+func (s *Source) loadAndVerifyCAs(m *material) error {
+	roots, err := LoadCAs(s.files.CA)
 	if err != nil {
 		return err
 	}
@@ -230,8 +230,8 @@ func (s *Source) loadAuthorities(m *material) error {
 func (s *Source) Reload() (bool, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.warnOfEnd()
-	stamps := look(s.files.Cert, s.files.Key, s.files.CA) // stat first, so that a concurrent change is seen next time
+	s.warnIfExpiring()
+	stamps := statFiles(s.files.Cert, s.files.Key, s.files.CA) // stat first, so that a concurrent change is seen next time
 	if stamps.same(s.stamps) {
 		return false, nil
 	}
@@ -241,31 +241,31 @@ func (s *Source) Reload() (bool, error) {
 		s.deps.Logger.Warn("failed to reload TLS files; keeping the previous ones", "error", err)
 		return false, err
 	}
-	s.now.Store(m)
-	warnOpen(s.deps, "private key", s.files.Key)
+	s.current.Store(m)
+	warnIfWorldReadable(s.deps, "private key", s.files.Key)
 	s.deps.Logger.Info("TLS files reloaded", "certificate", s.files.Cert, "until", m.cert.Leaf.NotAfter.UTC().Format(time.RFC3339))
 	return true, nil
 }
 
-// Ends returns the expiry of the certificate in use, which may differ from the one on disk.
-func (s *Source) Ends() time.Time { return s.now.Load().cert.Leaf.NotAfter }
+// NotAfter returns the expiry of the certificate in use, which may differ from the one on disk.
+func (s *Source) NotAfter() time.Time { return s.current.Load().cert.Leaf.NotAfter }
 
-// warnOfEnd logs a daily warning when the certificate is about to expire.
-func (s *Source) warnOfEnd() {
-	now, end := s.deps.Now(), s.Ends()
-	if end.Sub(now) < expiryWarning && now.Sub(s.expires) >= 24*time.Hour {
-		s.expires = now
+// warnIfExpiring logs a daily warning when the certificate is about to expire.
+func (s *Source) warnIfExpiring() {
+	now, end := s.deps.Now(), s.NotAfter()
+	if end.Sub(now) < expiryWarning && now.Sub(s.lastExpiryWarning) >= 24*time.Hour {
+		s.lastExpiryWarning = now
 		s.deps.Logger.Warn("the TLS certificate in use expires soon or has expired: renew it", "certificate", s.files.Cert, "until", end.UTC().Format(time.RFC3339))
 	}
 }
 
 // Run calls Reload every few seconds until ctx is done. It returns nil.
 func (s *Source) Run(ctx context.Context) error {
-	return every(ctx, func() { _, _ = s.Reload() }) // Reload has logged it
+	return reloadLoop(ctx, func() { _, _ = s.Reload() }) // Reload has logged it
 }
 
-func every(ctx context.Context, do func()) error {
-	tick := time.NewTicker(lookEvery)
+func reloadLoop(ctx context.Context, do func()) error {
+	tick := time.NewTicker(reloadInterval)
 	defer tick.Stop()
 	for {
 		select {
@@ -280,7 +280,7 @@ func every(ctx context.Context, do func()) error {
 // Server returns a server configuration that uses the current certificate and no client authentication. It offers HTTP/2 and HTTP/1.1, so the http.Server must enable both.
 func (s *Source) Server() *tls.Config {
 	return &tls.Config{MinVersion: tls.VersionTLS12, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
-		return &tls.Config{MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{s.now.Load().cert}, NextProtos: []string{"h2", "http/1.1"}}, nil
+		return &tls.Config{MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{s.current.Load().cert}, NextProtos: []string{"h2", "http/1.1"}}, nil
 	}}
 }
 
@@ -288,28 +288,28 @@ func (s *Source) Server() *tls.Config {
 func (s *Source) MutualServer() *tls.Config {
 	s.mustBeMutual()
 	return &tls.Config{MinVersion: tls.VersionTLS13, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
-		m := s.now.Load()
+		m := s.current.Load()
 		auth := tls.RequireAndVerifyClientCert
 		return &tls.Config{
 			MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{m.cert}, ClientCAs: m.roots, ClientAuth: auth,
 			NextProtos:       []string{"http/1.1"}, // the faster one for the large calls between brokers
-			VerifyConnection: func(c tls.ConnectionState) error { return s.broker(c.PeerCertificates) },
+			VerifyConnection: func(c tls.ConnectionState) error { return s.verifyBrokerCert(c.PeerCertificates) },
 		}, nil
 	}}
 }
 
-// Expect accepts only peers whose certificate has one of these names or addresses, such as *.brokers.example.net. An empty list allows any. Call it before the first connection. It returns a *FileError if this broker's certificate has none.
-func (s *Source) Expect(names []string) error {
+// RequireBrokerNames accepts only peers whose certificate has one of these names or addresses, such as *.brokers.example.net. An empty list allows any. Call it before the first connection. It returns a *FileError if this broker's certificate has none.
+func (s *Source) RequireBrokerNames(names []string) error {
 	s.names = names
-	if leaf := s.now.Load().cert.Leaf; len(names) > 0 && !hasName(leaf, names) {
+	if leaf := s.current.Load().cert.Leaf; len(names) > 0 && !hasName(leaf, names) {
 		return &FileError{What: "certificate", Path: s.files.Cert, Fault: "it has none of the broker_names " + strings.Join(names, ", "),
 			Advice: "correct the list, or add one of them to its subjectAltName"}
 	}
 	return nil
 }
 
-// broker rejects a CA-signed certificate that is for client use only or has none of the broker names.
-func (s *Source) broker(shown []*x509.Certificate) error {
+// verifyBrokerCert rejects a CA-signed certificate that is for client use only or has none of the broker names.
+func (s *Source) verifyBrokerCert(shown []*x509.Certificate) error {
 	if len(shown) == 0 {
 		return nil
 	}
@@ -339,8 +339,8 @@ func hasName(leaf *x509.Certificate, names []string) bool {
 	})
 }
 
-// warnOpen warns of a file with a key that every user of this machine can read.
-func warnOpen(deps Deps, what, path string) {
+// warnIfWorldReadable warns of a file with a key that every user of this machine can read.
+func warnIfWorldReadable(deps Deps, what, path string) {
 	if info, err := os.Stat(path); err == nil && info.Mode().Perm()&0o004 != 0 {
 		deps.Logger.Warn("every user of this machine can read a file with a secret: chmod o-r", "what", what, "file", path)
 	}
@@ -359,8 +359,8 @@ func (s *Source) mustBeMutual() {
 func (s *Source) Client(serverName string) *tls.Config {
 	s.mustBeMutual()
 	return &tls.Config{
-		MinVersion: tls.VersionTLS12, RootCAs: s.now.Load().roots, ServerName: serverName,
-		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &s.now.Load().cert, nil },
+		MinVersion: tls.VersionTLS12, RootCAs: s.current.Load().roots, ServerName: serverName,
+		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &s.current.Load().cert, nil },
 	}
 }
 
@@ -380,13 +380,13 @@ func (s *Source) Dial(ctx context.Context, network, addr string) (net.Conn, erro
 	cfg.NextProtos = []string{"http/1.1"}
 	c := tls.Client(raw, cfg)
 	if err := c.HandshakeContext(ctx); err != nil {
-		return nil, errors.Join(explain(addr, err), raw.Close())
+		return nil, errors.Join(explainHandshakeError(addr, err), raw.Close())
 	}
 	return c, nil
 }
 
-// explain adds the likely cause to a handshake error.
-func explain(addr string, err error) error {
+// explainHandshakeError adds the likely cause to a handshake error.
+func explainHandshakeError(addr string, err error) error {
 	var plain tls.RecordHeaderError
 	var unknown x509.UnknownAuthorityError
 	var name x509.HostnameError
@@ -407,8 +407,8 @@ func (s *Source) Transport() *http.Transport {
 	return &http.Transport{DialTLSContext: s.Dial, TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12}}
 }
 
-// read reads a whole file, bounded.
-func read(what, path string) (b []byte, err error) {
+// readFile reads a whole file, bounded.
+func readFile(what, path string) (b []byte, err error) {
 	fail := func(fault, advice string, cause error) ([]byte, error) {
 		return nil, &FileError{What: what, Path: path, Fault: fault, Advice: advice, Cause: cause}
 	}
@@ -447,7 +447,7 @@ func hasBlock(b []byte, kind string) bool {
 // stamps holds file metadata for change detection. Missing files are nil.
 type stamps []os.FileInfo
 
-func look(paths ...string) stamps {
+func statFiles(paths ...string) stamps {
 	out := make(stamps, len(paths))
 	for i, p := range paths {
 		if info, err := os.Stat(p); err == nil {

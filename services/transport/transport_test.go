@@ -208,7 +208,7 @@ func call(t *testing.T, tr *http.Transport, addr string) (string, error) {
 	return string(b), err
 }
 
-func TestBrokersKnowEachOther(t *testing.T) {
+func TestMutualTLSSucceeds(t *testing.T) {
 	ours, theirs := newAuthority(t), newAuthority(t)
 	a := mustOpen(t, issue(t, ours, want{name: "a"}), Deps{})
 	b := mustOpen(t, issue(t, ours, want{name: "b"}), Deps{})
@@ -255,7 +255,7 @@ func TestOnlyBrokersAreServed(t *testing.T) {
 	for name, cfg := range map[string]*tls.Config{
 		"of a client": {RootCAs: roots, Certificates: []tls.Certificate{client}},
 		"none":        {RootCAs: roots}, "a stranger's": {RootCAs: roots, Certificates: []tls.Certificate{pair}},
-		"old TLS": {RootCAs: roots, Certificates: []tls.Certificate{a.now.Load().cert}, MaxVersion: tls.VersionTLS12},
+		"old TLS": {RootCAs: roots, Certificates: []tls.Certificate{a.current.Load().cert}, MaxVersion: tls.VersionTLS12},
 	} {
 		if who, err := call(t, &http.Transport{TLSClientConfig: cfg}, addr); err == nil {
 			t.Errorf("with the certificate %s it is served as %q", name, who)
@@ -289,10 +289,10 @@ func TestOnlyBrokersAreServed(t *testing.T) {
 func TestBrokerNames(t *testing.T) {
 	a := newAuthority(t)
 	s := mustOpen(t, issue(t, a, want{name: "one"}), Deps{}) // localhost, 127.0.0.1
-	if err := s.Expect([]string{"*.brokers"}); err == nil {
+	if err := s.RequireBrokerNames([]string{"*.brokers"}); err == nil {
 		t.Error("a broker whom the others would refuse starts")
 	}
-	if err := s.Expect([]string{"localhost", "*.brokers"}); err != nil {
+	if err := s.RequireBrokerNames([]string{"localhost", "*.brokers"}); err != nil {
 		t.Fatal(err)
 	}
 	addr := serve(t, s.MutualServer())
@@ -302,12 +302,12 @@ func TestBrokerNames(t *testing.T) {
 			t.Errorf("%s: %q, %v", host, who, err)
 		}
 	}
-	if !hasName(s.now.Load().cert.Leaf, []string{"127.0.0.1"}) || hasName(s.now.Load().cert.Leaf, []string{"127.0.0.2"}) {
+	if !hasName(s.current.Load().cert.Leaf, []string{"127.0.0.1"}) || hasName(s.current.Load().cert.Leaf, []string{"127.0.0.2"}) {
 		t.Error("addresses are no names")
 	}
 }
 
-func TestOpenKeyFilesAreTold(t *testing.T) {
+func TestWorldReadableKeyIsLogged(t *testing.T) {
 	files := issue(t, newAuthority(t), want{name: "a"})
 	gossip := filepath.Join(t.TempDir(), "gossip.keys")
 	put(t, gossip, []byte("AAAAAAAAAAAAAAAAAAAAAA==\n"))
@@ -354,7 +354,7 @@ func TestPeersOverTransport(t *testing.T) {
 	<-done
 }
 
-func TestFilesAreTakenOver(t *testing.T) {
+func TestChangedFilesAreReloaded(t *testing.T) {
 	ours, next := newAuthority(t), newAuthority(t)
 	var log lines
 	deps := Deps{Logger: log.logger()}
@@ -467,7 +467,7 @@ func TestFilesThatCannotBeUsed(t *testing.T) {
 	}
 }
 
-func TestTheEndOfACertificateIsTold(t *testing.T) {
+func TestCertificateExpiryIsLogged(t *testing.T) {
 	now := time.Date(2026, 11, 1, 0, 0, 0, 0, time.UTC)
 	var log lines
 	s := mustOpen(t, issue(t, newAuthority(t), want{to: now.AddDate(0, 0, 10)}), Deps{Logger: log.logger(), Now: func() time.Time { return now }})
@@ -480,14 +480,14 @@ func TestTheEndOfACertificateIsTold(t *testing.T) {
 		if n := log.count("expires soon"); n != told {
 			t.Fatalf("on %v it was told %d times, want %d", now, n, told)
 		}
-		if !s.Ends().Equal(time.Date(2026, 11, 11, 0, 0, 0, 0, time.UTC)) {
-			t.Fatalf("it ends on %v", s.Ends())
+		if !s.NotAfter().Equal(time.Date(2026, 11, 11, 0, 0, 0, 0, time.UTC)) {
+			t.Fatalf("it ends on %v", s.NotAfter())
 		}
 		now = now.AddDate(0, 0, 1)
 	}
 }
 
-func TestRunLooksAtTheFiles(t *testing.T) {
+func TestRunPollsFiles(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ours := newAuthority(t)
 		files := issue(t, ours, want{name: "a"})
@@ -507,9 +507,9 @@ func TestRunLooksAtTheFiles(t *testing.T) {
 		put(t, files.Cert, cert)
 		put(t, files.Key, key)
 		put(t, path, keyLines(2, 1))
-		<-time.After(2 * lookEvery) // by the bubble's clock
+		<-time.After(2 * reloadInterval) // by the bubble's clock
 		synctest.Wait()
-		if name := s.now.Load().cert.Leaf.Subject.CommonName; name != "a again" {
+		if name := s.current.Load().cert.Leaf.Subject.CommonName; name != "a again" {
 			t.Errorf("the certificate is that of %q", name)
 		}
 		if len(got) != 2 || got[0][0] != 2 || !equalKeys(got, k.Keys()) {
@@ -563,7 +563,7 @@ func TestCertificateMustBeForTheAdvertisedName(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := s.Require("broker1"); err != nil {
+	if err := s.RequireHost("broker1"); err != nil {
 		t.Fatal(err)
 	}
 	cert, key := a.sign(want{name: "broker2", hosts: []string{"broker2"}})

@@ -118,7 +118,7 @@ func (c *cluster) requireLevel(ctx context.Context, level storage.Level, diags *
 func (c *cluster) open(server, ca types.String) (attribute string, err error) {
 	file, scheme, cfg := cmp.Or(ca.ValueString(), os.Getenv("MALACHI_TLS_CA")), "http", client.Config{}
 	if file != "" {
-		roots, err := transport.Authorities(file)
+		roots, err := transport.LoadCAs(file)
 		if err != nil {
 			return "tls_ca", fmt.Errorf("tls_ca: %w", err)
 		}

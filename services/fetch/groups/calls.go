@@ -14,29 +14,29 @@ func (s *Service) Join(ctx context.Context, req *v1.JoinRequest) (*v1.JoinRespon
 	if err != nil {
 		return nil, err
 	}
-	stand := group.PlanPoll(m.group, group.Place{Member: m.id}, group.Place{Member: m.id}, m.lineage())
-	cursor, err := token(m, &stand, stand.Read)
+	plan := group.PlanPoll(m.group, group.Place{Member: m.id}, group.Place{Member: m.id}, m.lineage())
+	cursor, err := encodeMemberCursor(m, &plan, plan.Read)
 	if err != nil {
 		return nil, err
 	}
-	return &v1.JoinResponse{Member: m.id.String(), Cursor: cursor, Assignment: assignment(m), AliveMs: int32(m.alive.Milliseconds())}, nil
+	return &v1.JoinResponse{Member: m.id.String(), Cursor: cursor, Assignment: encodeAssignment(m), AliveMs: int32(m.alive.Milliseconds())}, nil
 }
 
 // Heartbeat keeps a member's session alive.
 func (s *Service) Heartbeat(ctx context.Context, req *v1.HeartbeatRequest) (*v1.HeartbeatResponse, error) {
-	m, err := s.find(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
+	m, err := s.findMember(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
 	if err == nil {
-		err = s.act(ctx, m, group.Act, nil)
+		err = s.commitAndHeartbeat(ctx, m, group.Act, nil)
 	}
 	if err != nil {
 		return nil, err
 	}
-	return &v1.HeartbeatResponse{Assignment: assignment(m), AliveMs: int32(m.alive.Milliseconds())}, nil
+	return &v1.HeartbeatResponse{Assignment: encodeAssignment(m), AliveMs: int32(m.alive.Milliseconds())}, nil
 }
 
 // Commit records a member's processed position. It releases no range, because the member may hold more fetched records.
 func (s *Service) Commit(ctx context.Context, req *v1.CommitRequest) (*v1.CommitResponse, error) {
-	m, err := s.find(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
+	m, err := s.findMember(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
 	if err != nil {
 		return nil, err
 	}
@@ -44,10 +44,10 @@ func (s *Service) Commit(ctx context.Context, req *v1.CommitRequest) (*v1.Commit
 	if err != nil {
 		return nil, err
 	}
-	if err := s.tell(ctx, m, group.Act, m.listCommits(done)); err != nil {
+	if err := s.commitWithRetry(ctx, m, group.Act, m.listCommits(done)); err != nil {
 		return nil, err
 	}
-	return &v1.CommitResponse{Assignment: assignment(m), AliveMs: int32(m.alive.Milliseconds())}, nil
+	return &v1.CommitResponse{Assignment: encodeAssignment(m), AliveMs: int32(m.alive.Milliseconds())}, nil
 }
 
 // listCommits returns what to record for done, given the group as m has it then.
@@ -57,13 +57,13 @@ func (m *member) listCommits(done group.Place) func() []group.Worked {
 
 // Leave commits a member's position and removes it from the group.
 func (s *Service) Leave(ctx context.Context, req *v1.LeaveRequest) (*v1.LeaveResponse, error) {
-	m, err := s.find(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
+	m, err := s.findMember(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
 	if err != nil {
 		return nil, err
 	}
 	done, err := s.parseCommit(ctx, m, req.GetCursor(), req)
 	if err == nil {
-		err = s.tell(ctx, m, group.Leave, m.listCommits(done))
+		err = s.commitWithRetry(ctx, m, group.Leave, m.listCommits(done))
 	}
 	if err != nil {
 		return nil, err
@@ -73,18 +73,18 @@ func (s *Service) Leave(ctx context.Context, req *v1.LeaveRequest) (*v1.LeaveRes
 
 // GetAssignment returns a member's assigned ranges.
 func (s *Service) GetAssignment(ctx context.Context, req *v1.GetAssignmentRequest) (*v1.GetAssignmentResponse, error) {
-	m, err := s.find(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
+	m, err := s.findMember(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
 	if err != nil {
 		return nil, err
 	}
-	return &v1.GetAssignmentResponse{Assignment: assignment(m)}, nil
+	return &v1.GetAssignmentResponse{Assignment: encodeAssignment(m)}, nil
 }
 
 // Reconcile immediately rebalances a group after splits and merges.
 func (s *Service) Reconcile(ctx context.Context, req *v1.ReconcileRequest) (*v1.ReconcileResponse, error) {
 	t, g, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup())
 	if err == nil && g == nil {
-		err = noGroup(req.GetTopic(), req.GetGroup())
+		err = groupNotFoundError(req.GetTopic(), req.GetGroup())
 	}
 	if err == nil {
 		g, err = s.deps.Records.ChangeGroup(ctx, metadata.GroupChange{TopicName: t.Name, Topic: t.UID, Group: req.GetGroup(), Change: group.Change{Kind: group.Arrange}})
@@ -93,7 +93,7 @@ func (s *Service) Reconcile(ctx context.Context, req *v1.ReconcileRequest) (*v1.
 		return nil, err
 	}
 	if g == nil {
-		return nil, noGroup(req.GetTopic(), req.GetGroup())
+		return nil, groupNotFoundError(req.GetTopic(), req.GetGroup())
 	}
 	return &v1.ReconcileResponse{Generation: g.Generation}, nil
 }

@@ -51,10 +51,10 @@ type Deps struct {
 
 // Service implements malachiv1connect.GroupServiceHandler.
 type Service struct {
-	deps     Deps
-	beats    beats
-	lags     lags
-	progress progress
+	deps       Deps
+	heartbeats heartbeatCache
+	lags       lagCache
+	progress   progress
 }
 
 // New returns the service.
@@ -62,7 +62,7 @@ func New(deps Deps) *Service {
 	if deps.Now == nil {
 		deps.Now = time.Now
 	}
-	return &Service{deps: deps, lags: lags{wake: make(chan struct{}, 1)}, progress: progress{seed: maphash.MakeSeed()}}
+	return &Service{deps: deps, lags: lagCache{wake: make(chan struct{}, 1)}, progress: progress{seed: maphash.MakeSeed()}}
 }
 
 // member is a consumer group member's state during one call.
@@ -81,52 +81,52 @@ func (m *member) groupID() metadata.GroupID {
 	return metadata.GroupID{Topic: m.topic.UID, Name: m.name}
 }
 
-func (m *member) change(c group.Change) metadata.GroupChange {
+func (m *member) newChange(c group.Change) metadata.GroupChange {
 	c.Member = m.id
 	return metadata.GroupChange{TopicName: m.topic.Name, Topic: m.topic.UID, Group: m.name, Change: c}
 }
 
-// at updates m from g, or returns MEMBER_GONE if it is no longer a member.
-func (m *member) at(g *group.Group) error {
+// setGroup updates m from g, or returns MEMBER_GONE if it is no longer a member.
+func (m *member) setGroup(g *group.Group) error {
 	i := -1
 	if g != nil {
 		i = slices.IndexFunc(g.Members, func(o group.Member) bool { return o.ID == m.id })
 	}
 	if i < 0 {
-		return m.gone()
+		return m.goneError()
 	}
 	m.group, m.info = g, g.Members[i]
 	return nil
 }
 
-func (m *member) gone() error {
+func (m *member) goneError() error {
 	return &rpc.Error{Reason: v1.Reason_MEMBER_GONE, Text: fmt.Sprintf("member %s of group %s has left, its session timed out, or another consumer took its name: join again to resume from the committed position", m.id, m.name), Cause: group.ErrNoMember}
 }
 
-// find parses a member ID and loads its state.
-func (s *Service) find(ctx context.Context, topic, name, id string) (*member, error) {
+// findMember parses a member ID and loads its state.
+func (s *Service) findMember(ctx context.Context, topic, name, id string) (*member, error) {
 	b, err := hex.DecodeString(id)
 	if err != nil || len(b) != len(group.MemberID{}) {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "member %.40q: want the ID returned by Poll or Join", id)
 	}
 	m := &member{name: name, id: group.MemberID(b)}
-	return m, s.look(ctx, topic, m)
+	return m, s.refreshMember(ctx, topic, m)
 }
 
-// look reloads m with a linearizable read.
-func (s *Service) look(ctx context.Context, topic string, m *member) error {
+// refreshMember reloads m with a linearizable read.
+func (s *Service) refreshMember(ctx context.Context, topic string, m *member) error {
 	t, g, err := s.deps.Records.ReadGroup(ctx, topic, m.name)
 	if err != nil {
 		return err
 	}
 	if g == nil {
-		return noGroup(topic, m.name)
+		return groupNotFoundError(topic, m.name)
 	}
 	m.topic = t
-	return m.at(g)
+	return m.setGroup(g)
 }
 
-func noGroup(topic, name string) error {
+func groupNotFoundError(topic, name string) error {
 	return &rpc.Error{Reason: v1.Reason_GROUP_NOT_FOUND, Text: fmt.Sprintf("group %.250q of topic %s", name, topic), Cause: group.ErrNoGroup}
 }
 
@@ -153,67 +153,67 @@ func (s *Service) join(ctx context.Context, req *v1.JoinRequest) (*member, error
 	m := &member{topic: t, name: req.GetGroup(), id: group.MemberID(id)}
 	c := group.Change{Kind: group.Join, Name: req.GetName(), SessionMS: uint32(session)}
 	if g == nil { // the first member sets the start position
-		now, f, err := s.deps.Fetch.Place(ctx, req.GetTopic(), "", req.GetStart())
+		now, f, err := s.deps.Fetch.ResolveStart(ctx, req.GetTopic(), "", req.GetStart())
 		if err != nil {
 			return nil, err
 		}
 		m.topic, c.Start = now, f.Positions
 	}
 	began := s.deps.Now()
-	g, err = s.deps.Records.ChangeGroup(ctx, m.change(c))
+	g, err = s.deps.Records.ChangeGroup(ctx, m.newChange(c))
 	if errors.Is(err, group.ErrNoGroup) { // it was deleted since it was read
 		return s.join(ctx, req)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("join group %.250q: %w", m.name, err)
 	}
-	if err := m.at(g); err != nil {
+	if err := m.setGroup(g); err != nil {
 		return nil, err
 	}
-	m.alive = s.beats.note(m, began)
+	m.alive = s.heartbeats.recordHeartbeat(m, began)
 	return m, nil
 }
 
 // MaxMemberName bounds the name of a member, in bytes.
 const MaxMemberName = 250
 
-// tell runs commitAndHeartbeat, reloading the group and retrying on ErrNotOwner. A command can be applied twice, and the second time its range may already be reassigned.
-func (s *Service) tell(ctx context.Context, m *member, kind group.Kind, worked func() []group.Worked) error {
+// commitWithRetry runs commitAndHeartbeat, reloading the group and retrying on ErrNotOwner. A command can be applied twice, and the second time its range may already be reassigned.
+func (s *Service) commitWithRetry(ctx context.Context, m *member, kind group.Kind, worked func() []group.Worked) error {
 	for tries := 1; ; tries++ {
-		err := s.act(ctx, m, kind, worked())
+		err := s.commitAndHeartbeat(ctx, m, kind, worked())
 		if !errors.Is(err, group.ErrNotOwner) || tries == 3 {
 			return err
 		}
-		if err := s.look(ctx, m.topic.Name, m); err != nil {
+		if err := s.refreshMember(ctx, m.topic.Name, m); err != nil {
 			return err
 		}
 	}
 }
 
-// act writes a member's commits and heartbeat to the metadata. It skips the write if there is nothing to commit and no heartbeat is due.
-func (s *Service) act(ctx context.Context, m *member, kind group.Kind, worked []group.Worked) error {
+// commitAndHeartbeat writes a member's commits and heartbeat to the metadata. It skips the write if there is nothing to commit and no heartbeat is due.
+func (s *Service) commitAndHeartbeat(ctx context.Context, m *member, kind group.Kind, worked []group.Worked) error {
 	arrived := s.deps.Now()
 	var due bool
-	if m.alive, due = s.beats.last(m, arrived); len(worked) == 0 && !due && kind == group.Act {
+	if m.alive, due = s.heartbeats.remainingSession(m, arrived); len(worked) == 0 && !due && kind == group.Act {
 		return nil
 	}
-	g, err := s.deps.Records.ChangeGroup(ctx, m.change(group.Change{Kind: kind, Worked: worked, Generation: m.group.Generation}))
+	g, err := s.deps.Records.ChangeGroup(ctx, m.newChange(group.Change{Kind: kind, Worked: worked, Generation: m.group.Generation}))
 	if err != nil {
 		return fmt.Errorf("member %s of group %s: %w", m.id, m.name, err)
 	}
 	if kind == group.Leave {
-		s.beats.forget(m)
+		s.heartbeats.forget(m)
 		return nil
 	}
 	if t, ok := s.deps.Records.CachedTopicByUID(m.topic.UID); ok {
 		m.topic = t
 	}
-	m.alive = s.beats.note(m, arrived)
-	return m.at(g)
+	m.alive = s.heartbeats.recordHeartbeat(m, arrived)
+	return m.setGroup(g)
 }
 
-// place decodes and validates a member's cursor. An empty cursor means the committed position.
-func (s *Service) place(m *member, cursor string) (group.Place, error) {
+// parseMemberCursor decodes and validates a member's cursor. An empty cursor means the committed position.
+func (s *Service) parseMemberCursor(m *member, cursor string) (group.Place, error) {
 	if cursor == "" {
 		return group.Place{Member: m.id}, nil
 	}
@@ -237,24 +237,24 @@ type partialPage interface {
 // parseCommit returns the position that a request commits: cursor, advanced by
 // the delivered offsets. The client computes those, so they are checked.
 func (s *Service) parseCommit(ctx context.Context, m *member, cursor string, req partialPage) (group.Place, error) {
-	p, err := s.place(m, cursor)
+	p, err := s.parseMemberCursor(m, cursor)
 	if err != nil || len(req.GetDelivered()) == 0 {
 		return p, err
 	}
 	if cursor == "" {
 		return p, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "`delivered` requires the cursor of the previous page")
 	}
-	fetched, err := s.place(m, cmp.Or(req.GetFetched(), req.GetCursor()))
+	fetched, err := s.parseMemberCursor(m, cmp.Or(req.GetFetched(), req.GetCursor()))
 	if err != nil {
 		return p, err
 	}
-	if err := s.deps.Fetch.Delivered(m.topic, &p.Frontier, req.GetDelivered()); err != nil {
+	if err := s.deps.Fetch.AdvanceByDelivered(m.topic, &p.Frontier, req.GetDelivered()); err != nil {
 		return p, err
 	}
-	return p, s.deps.Fetch.CheckOffsets(ctx, m.topic, p.Frontier, fetched.Frontier, whole(m.topic, m.group))
+	return p, s.deps.Fetch.CheckOffsets(ctx, m.topic, p.Frontier, fetched.Frontier, committedFrontier(m.topic, m.group))
 }
 
-func assignment(m *member) *v1.Assignment {
+func encodeAssignment(m *member) *v1.Assignment {
 	out := &v1.Assignment{Generation: m.group.Generation, Version: m.group.Version, Members: int32(len(m.group.Members)), CommitWanted: group.IsCommitAwaited(m.group, m.id, m.lineage())}
 	for _, p := range m.group.Positions {
 		if p.Owner == m.id {

@@ -136,7 +136,7 @@ func (r *reader) poll() *v1.PollResponse {
 	return out
 }
 
-func TestGivenUpTwice(t *testing.T) {
+func TestDuplicateReleaseIsHarmless(t *testing.T) {
 	c, s := newCluster(t, 2)
 	a, b := &reader{c: c, s: s}, &reader{c: c, s: s}
 	a.poll()
@@ -152,7 +152,7 @@ func TestGivenUpTwice(t *testing.T) {
 }
 
 // The call returns without waiting, and the next one releases the range.
-func TestAskedForMeanwhile(t *testing.T) {
+func TestJoinDuringHeartbeatEndsPoll(t *testing.T) {
 	c, s := newCluster(t, 2)
 	a, b := &reader{c: c, s: s}, &reader{c: c, s: s}
 	a.poll()
@@ -165,7 +165,7 @@ func TestAskedForMeanwhile(t *testing.T) {
 	}
 }
 
-func TestDeletedTwice(t *testing.T) {
+func TestDuplicateDeleteSucceeds(t *testing.T) {
 	c, s := newCluster(t, 1)
 	(&reader{c: c, s: s}).poll()
 	c.twice = true
@@ -179,35 +179,35 @@ func TestDeletedTwice(t *testing.T) {
 }
 
 // The group is checked again only after it or its topic changes.
-func TestSplitIsGivenOut(t *testing.T) {
+func TestSplitTriggersOneRebalance(t *testing.T) {
 	c, s := newCluster(t, 1)
 	(&reader{c: c, s: s}).poll()
 	first := storage.RangeID{Topic: topic}
 	c.apply(&metadata.OpenSegment{TopicName: "orders", Topic: topic, Range: first, Nonce: metadata.Nonce{2}, Replicas: []storage.BrokerID{1}, Quorum: 1, ReplicationFactor: 1,
 		PrimaryBoot: 1, Header: []byte("h"), Time: 1})
-	var seen sights
+	var seen coordinatorState
 	for range 2 {
-		if due := s.due(&seen, 1); len(due) != 0 {
+		if due := s.dueChanges(&seen, 1); len(due) != 0 {
 			t.Fatalf("before the split: %+v", due)
 		}
 	}
 	c.apply(&metadata.ReplaceRanges{TopicName: "orders", Topic: topic, Ranges: []storage.RangeID{first}, Seals: []*metadata.SealSegment{{TopicName: "orders", Topic: topic,
 		Segment: storage.SegmentID{Range: first}, Nonce: metadata.Nonce{2}, End: storage.EndBefore(0), Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize}}})
 	for range 2 { // the first command was lost
-		if due := s.due(&seen, 2); len(due) != 1 || due[0].Kind != group.Arrange {
+		if due := s.dueChanges(&seen, 2); len(due) != 1 || due[0].Kind != group.Arrange {
 			t.Fatalf("after the split: %+v", due)
 		}
 	}
-	if _, err := s.deps.Records.ChangeGroup(t.Context(), s.due(&seen, 3)[0]); err != nil {
+	if _, err := s.deps.Records.ChangeGroup(t.Context(), s.dueChanges(&seen, 3)[0]); err != nil {
 		t.Fatal(err)
 	}
-	if due := s.due(&seen, 4); len(due) != 0 {
+	if due := s.dueChanges(&seen, 4); len(due) != 0 {
 		t.Errorf("after the group was arranged: %+v", due)
 	}
 }
 
 // Only the member's next call can release the range.
-func TestHeldRangeIsAskedForSoon(t *testing.T) {
+func TestPendingRevocationShortensPoll(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, s := newCluster(t, 2)
 		a, b := &reader{c: c, s: s}, &reader{c: c, s: s}

@@ -11,10 +11,10 @@ import (
 
 const (
 	// Lag is measured every lagInterval, or after lagIdleFactor times the last round's duration if that is longer.
-	countEvery = 10 * time.Second
-	countShare = 10
-	// countFor is how long measuring continues after the last call to Lags.
-	countFor = 5 * time.Minute
+	lagInterval   = 10 * time.Second
+	lagIdleFactor = 10
+	// lagIdleTimeout is how long measuring continues after the last call to Lags.
+	lagIdleTimeout = 5 * time.Minute
 )
 
 // Lag is how far a group is behind.
@@ -27,17 +27,17 @@ type Lag struct {
 	Expired uint64
 }
 
-// lags holds lags that are measured in the background, because that needs calls to other brokers.
-type lags struct {
-	asked atomic.Int64 // in Unix nanoseconds
-	now   atomic.Pointer[[]Lag]
-	wake  chan struct{} // signaled on a cache miss
+// lagCache holds lags that are measured in the background, because that needs calls to other brokers.
+type lagCache struct {
+	lastRequested atomic.Int64 // in Unix nanoseconds
+	latest        atomic.Pointer[[]Lag]
+	wake          chan struct{} // signaled on a cache miss
 }
 
 // Lags returns recently measured lags for the groups that this broker coordinates. The first call after an idle period returns none. Groups with an unavailable range are omitted.
 func (s *Service) Lags() []Lag {
-	s.lags.asked.Store(s.deps.Now().UnixNano())
-	if now := s.lags.now.Load(); now != nil {
+	s.lags.lastRequested.Store(s.deps.Now().UnixNano())
+	if now := s.lags.latest.Load(); now != nil {
 		return *now
 	}
 	select {
@@ -47,10 +47,10 @@ func (s *Service) Lags() []Lag {
 	return nil
 }
 
-// Count measures lags periodically while Lags is being called, until ctx is done.
-func (s *Service) Count(ctx context.Context) {
+// RunLagLoop measures lags periodically while Lags is being called, until ctx is done.
+func (s *Service) RunLagLoop(ctx context.Context) {
 	seen := map[metadata.GroupID]*lagReport{}
-	due := time.NewTimer(countEvery)
+	due := time.NewTimer(lagInterval)
 	defer due.Stop()
 	for {
 		select {
@@ -60,18 +60,18 @@ func (s *Service) Count(ctx context.Context) {
 			return
 		}
 		began := s.deps.Now()
-		if began.Sub(time.Unix(0, s.lags.asked.Load())) > countFor {
-			s.lags.now.Store(nil)
-			due.Reset(countEvery)
+		if began.Sub(time.Unix(0, s.lags.lastRequested.Load())) > lagIdleTimeout {
+			s.lags.latest.Store(nil)
+			due.Reset(lagInterval)
 			continue
 		}
-		seen = s.count(ctx, seen)
-		due.Reset(max(countEvery, countShare*s.deps.Now().Sub(began)))
+		seen = s.measureAllLags(ctx, seen)
+		due.Reset(max(lagInterval, lagIdleFactor*s.deps.Now().Sub(began)))
 	}
 }
 
-// count measures each group once. It reads the oldest record only if that may have changed, because it may be in a bucket.
-func (s *Service) count(ctx context.Context, before map[metadata.GroupID]*lagReport) map[metadata.GroupID]*lagReport {
+// measureAllLags measures each group once. It reads the oldest record only if that may have changed, because it may be in a bucket.
+func (s *Service) measureAllLags(ctx context.Context, before map[metadata.GroupID]*lagReport) map[metadata.GroupID]*lagReport {
 	var all []controlplane.NamedGroup
 	for _, v := range s.deps.Records.Vnodes() {
 		if s.deps.Records.Leader(v) {
@@ -84,7 +84,7 @@ func (s *Service) count(ctx context.Context, before map[metadata.GroupID]*lagRep
 	seen, out := make(map[metadata.GroupID]*lagReport, len(all)), make([]Lag, 0, len(all))
 	for _, g := range all {
 		id := metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}
-		lag := s.measureLag(ctx, g.Topic, whole(g.Topic, g.Group))
+		lag := s.measureLag(ctx, g.Topic, committedFrontier(g.Topic, g.Group))
 		if lag.total.Incomplete {
 			continue
 		}
@@ -96,7 +96,7 @@ func (s *Service) count(ctx context.Context, before map[metadata.GroupID]*lagRep
 		out = append(out, Lag{g.Topic.Name, g.Name, lag.total.Records, age, lag.total.Expired})
 	}
 	if ctx.Err() == nil {
-		s.lags.now.Store(&out)
+		s.lags.latest.Store(&out)
 	}
 	return seen
 }

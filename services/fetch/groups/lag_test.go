@@ -74,7 +74,7 @@ func TestLagsAreCounted(t *testing.T) {
 			ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("h"), Time: 1})
 		ctx, stop := context.WithCancel(t.Context())
 		defer stop()
-		go s.Count(ctx)
+		go s.RunLagLoop(ctx)
 		look := func(want ...Lag) {
 			t.Helper()
 			s.Lags()
@@ -86,11 +86,11 @@ func TestLagsAreCounted(t *testing.T) {
 		look(Lag{"orders", "bills", 0, 0, 0})
 		w.add(time.Now())
 		w.add(time.Now())
-		<-time.After(countEvery + time.Millisecond)
-		look(Lag{"orders", "bills", 2, countEvery, 0})
+		<-time.After(lagInterval + time.Millisecond)
+		look(Lag{"orders", "bills", 2, lagInterval, 0})
 		reads := w.looks()
-		<-time.After(countEvery)
-		look(Lag{"orders", "bills", 2, 2 * countEvery, 0})
+		<-time.After(lagInterval)
+		look(Lag{"orders", "bills", 2, 2 * lagInterval, 0})
 		if now := w.looks(); now != reads || reads == 0 {
 			t.Errorf("read %d times, and %d before", now, reads)
 		}

@@ -16,15 +16,15 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 )
 
-func at(t storage.Time) *timestamppb.Timestamp {
+func encodeTime(t storage.Time) *timestamppb.Timestamp {
 	if t == 0 {
 		return nil
 	}
 	return timestamppb.New(time.Unix(0, int64(t)))
 }
 
-// whole returns the group's committed position as a frontier.
-func whole(t *metadata.Topic, g *group.Group) frontier.Frontier {
+// committedFrontier returns the group's committed position as a frontier.
+func committedFrontier(t *metadata.Topic, g *group.Group) frontier.Frontier {
 	f := group.SelectPositions(g, func(*group.Position) bool { return true })
 	f.Topic = t.UID
 	return f
@@ -34,13 +34,13 @@ func whole(t *metadata.Topic, g *group.Group) frontier.Frontier {
 func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupRequest) (*v1.DescribeGroupResponse, error) {
 	t, g, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup())
 	if err == nil && g == nil {
-		err = noGroup(req.GetTopic(), req.GetGroup())
+		err = groupNotFoundError(req.GetTopic(), req.GetGroup())
 	}
 	if err != nil {
 		return nil, err
 	}
-	f := whole(t, g)
-	out := &v1.DescribeGroupResponse{Topic: t.Name, Group: req.GetGroup(), Generation: g.Generation, Version: g.Version, CommitTime: at(g.Committed)}
+	f := committedFrontier(t, g)
+	out := &v1.DescribeGroupResponse{Topic: t.Name, Group: req.GetGroup(), Generation: g.Generation, Version: g.Version, CommitTime: encodeTime(g.Committed)}
 	if out.Cursor, err = f.Token(); err != nil {
 		return nil, err
 	}
@@ -86,7 +86,7 @@ func (s *Service) ListGroups(ctx context.Context, req *v1.ListGroupsRequest) (*v
 	}
 	out := &v1.ListGroupsResponse{}
 	for _, g := range groups {
-		out.Groups = append(out.Groups, &v1.GroupSummary{Name: g.Name, Members: int32(len(g.Members)), CommitTime: at(g.Committed)})
+		out.Groups = append(out.Groups, &v1.GroupSummary{Name: g.Name, Members: int32(len(g.Members)), CommitTime: encodeTime(g.Committed)})
 	}
 	if more {
 		out.NextPageToken = rpc.PageToken("g/", groups[len(groups)-1].Name)
@@ -105,7 +105,7 @@ func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v
 			return nil, err
 		}
 	}
-	t, f, err := s.deps.Fetch.Place(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
+	t, f, err := s.deps.Fetch.ResolveStart(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
 	if err != nil {
 		return nil, err
 	}

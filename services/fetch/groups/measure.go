@@ -11,8 +11,8 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// silentAfter is how long a broker may take to fail before it counts as unresponsive.
-const silentAfter = 500 * time.Millisecond
+// unresponsiveAfter is how long a broker may take to fail before it counts as unresponsive.
+const unresponsiveAfter = 500 * time.Millisecond
 
 // lagReport is the backlog after a position. The API, the CLI and the metrics
 // all take their figures from it.
@@ -40,7 +40,7 @@ func (s *Service) measureLag(ctx context.Context, t *metadata.Topic, f frontier.
 		}
 		began := time.Now()
 		b := s.deps.Fetch.CountBacklog(ctx, r, from, r.Open != nil && !silent[r.Open.Primary()])
-		if b.Incomplete && time.Since(began) >= silentAfter {
+		if b.Incomplete && time.Since(began) >= unresponsiveAfter {
 			silent[r.Open.Primary()] = true
 		}
 		out.ranges[r.ID] = b
@@ -71,7 +71,7 @@ func (s *Service) measureAge(ctx context.Context, t *metadata.Topic, lag, earlie
 func (s *Service) readNextTimes(ctx context.Context, t *metadata.Topic, lag *lagReport) (err error) {
 	lag.next = map[frontier.Position]time.Time{}
 	for _, p := range lag.at.Positions {
-		at, err := s.deps.Fetch.Next(ctx, t, frontier.Frontier{Topic: t.UID, Positions: []frontier.Position{p}})
+		at, err := s.deps.Fetch.NextAppendTime(ctx, t, frontier.Frontier{Topic: t.UID, Positions: []frontier.Position{p}})
 		if err != nil {
 			return err
 		}
@@ -81,7 +81,7 @@ func (s *Service) readNextTimes(ctx context.Context, t *metadata.Topic, lag *lag
 		}
 	}
 	if lag.oldest.IsZero() { // the next record is in a merged range, which no position enters alone
-		lag.oldest, err = s.deps.Fetch.Next(ctx, t, lag.at)
+		lag.oldest, err = s.deps.Fetch.NextAppendTime(ctx, t, lag.at)
 	}
 	return err
 }

@@ -61,7 +61,7 @@ func watchLag(t *testing.T, s *Service) func(records uint64, age time.Duration, 
 	return func(records uint64, age time.Duration, expired uint64) {
 		t.Helper()
 		want := Lag{"orders", "bills", records, age, expired}
-		seen = s.count(t.Context(), seen)
+		seen = s.measureAllLags(t.Context(), seen)
 		g := describeBills(t, s)
 		api := Lag{"orders", "bills", g.GetLag(), time.Duration(g.GetLagMs()) * time.Millisecond, g.GetExpired()}
 		if metrics := s.Lags(); api != want || len(metrics) != 1 || metrics[0] != want {

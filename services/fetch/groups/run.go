@@ -12,16 +12,16 @@ import (
 )
 
 const (
-	lookEvery = 200 * time.Millisecond
-	// moment extends the session on the coordinator's side, because clocks run at different rates.
-	moment = 300 * time.Millisecond
+	sessionCheckInterval = 200 * time.Millisecond
+	// clockDriftMargin extends the session on the coordinator's side, because clocks run at different rates.
+	clockDriftMargin = 300 * time.Millisecond
 )
 
 // Run expires sessions and rebalances after splits and merges, for the groups that this broker coordinates, until ctx is done.
 func (s *Service) Run(ctx context.Context) {
-	var seen sights
+	var seen coordinatorState
 	began := time.Now()
-	tick := time.NewTicker(lookEvery)
+	tick := time.NewTicker(sessionCheckInterval)
 	defer tick.Stop()
 	sample := time.NewTicker(sampleEvery)
 	defer sample.Stop()
@@ -33,7 +33,7 @@ func (s *Service) Run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		for _, c := range s.due(&seen, storage.Time(time.Since(began))) {
+		for _, c := range s.dueChanges(&seen, storage.Time(time.Since(began))) {
 			_, err := s.deps.Records.ChangeGroup(ctx, c)
 			switch {
 			case err == nil && c.Kind == group.Evict:
@@ -46,19 +46,19 @@ func (s *Service) Run(ctx context.Context) {
 	}
 }
 
-// sights is what Run remembers between checks.
-type sights struct {
-	silence  group.SessionTracker
+// coordinatorState is what Run remembers between checks.
+type coordinatorState struct {
+	sessions group.SessionTracker
 	arranged map[*group.Group]*metadata.Topic // immutable group and topic versions known to need no rebalance
 }
 
-// due returns the evictions and rebalances that this broker's groups need.
-func (s *Service) due(seen *sights, now storage.Time) (out []metadata.GroupChange) {
+// dueChanges returns the evictions and rebalances that this broker's groups need.
+func (s *Service) dueChanges(seen *coordinatorState, now storage.Time) (out []metadata.GroupChange) {
 	of, arranged := make(map[*group.Group]controlplane.NamedGroup, len(seen.arranged)), make(map[*group.Group]*metadata.Topic, len(seen.arranged))
 	add := func(g controlplane.NamedGroup, c group.Change) {
 		out = append(out, metadata.GroupChange{TopicName: g.Topic.Name, Topic: g.Topic.UID, Group: g.Name, Change: c})
 	}
-	silent, who := seen.silence.FindExpired(func(yield func(*group.Group) bool) {
+	silent, who := seen.sessions.FindExpired(func(yield func(*group.Group) bool) {
 		for _, v := range s.deps.Records.Vnodes() {
 			if !s.deps.Records.Leader(v) {
 				continue
@@ -76,7 +76,7 @@ func (s *Service) due(seen *sights, now storage.Time) (out []metadata.GroupChang
 				return yield(g.Group)
 			})
 		}
-	}, now, storage.Time(moment))
+	}, now, storage.Time(clockDriftMargin))
 	seen.arranged = arranged
 	for i, c := range silent {
 		add(of[who[i]], c)

@@ -49,13 +49,13 @@ func (c *Codec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) error
 		buf = bytes.NewBuffer(data)
 	}
 	proto.Reset(m)
-	if !p.found(buf.Bytes()) {
+	if !p.hasBytesField(buf.Bytes()) {
 		return proto.UnmarshalOptions{Merge: true}.Unmarshal(buf.Bytes(), m)
 	}
 	data := buf.Bytes()
 	switch {
 	case !lent: // ours already
-	case !keep(ctx, buf):
+	case !takeBuffer(ctx, buf):
 		data = bytes.Clone(data)
 	}
 	return p.decode(data, m)
@@ -101,8 +101,8 @@ func makePlan(d protoreflect.MessageDescriptor, above []protoreflect.FullName) p
 	return p
 }
 
-// next cuts the first field off data. value is set only for length-delimited fields.
-func next(data []byte) (num protowire.Number, field, value, rest []byte, err error) {
+// consumeField cuts the first field off data. value is set only for length-delimited fields.
+func consumeField(data []byte) (num protowire.Number, field, value, rest []byte, err error) {
 	num, typ, n := protowire.ConsumeTag(data)
 	if n < 0 {
 		return 0, nil, nil, nil, protowire.ParseError(n)
@@ -121,14 +121,14 @@ func next(data []byte) (num protowire.Number, field, value, rest []byte, err err
 	return num, data[:n+m], nil, data[n+m:], nil
 }
 
-// found reports whether data has a bytes field in the plan. It returns false for malformed data, so that the library reports the error.
-func (p plan) found(data []byte) bool {
+// hasBytesField reports whether data has a bytes field in the plan. It returns false for malformed data, so that the library reports the error.
+func (p plan) hasBytesField(data []byte) bool {
 	for len(data) > 0 {
-		num, _, value, rest, err := next(data)
+		num, _, value, rest, err := consumeField(data)
 		if err != nil {
 			return false
 		}
-		if s, ok := p[num]; ok && value != nil && (s.inner == nil || s.inner.found(value)) {
+		if s, ok := p[num]; ok && value != nil && (s.inner == nil || s.inner.hasBytesField(value)) {
 			return true
 		}
 		data = rest
@@ -141,7 +141,7 @@ func (p plan) decode(data []byte, m proto.Message) error {
 	r := m.ProtoReflect()
 	var others []byte
 	for len(data) > 0 {
-		num, field, value, rest, err := next(data)
+		num, field, value, rest, err := consumeField(data)
 		if err != nil {
 			return fmt.Errorf("decode %s: %w", r.Descriptor().FullName(), err)
 		}

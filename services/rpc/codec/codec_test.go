@@ -203,7 +203,7 @@ func TestRecycledOverHTTP(t *testing.T) {
 		return nil
 	}}, New(), Lending)
 	for i := range 50 {
-		want = bytes.Repeat([]byte{byte(i)}, lendFrom*(1+i%3))
+		want = bytes.Repeat([]byte{byte(i)}, minLendBytes*(1+i%3))
 		if _, err := client.Produce(t.Context(), &malachiv1.ProduceRequest{Topic: "t", Batches: [][]byte{want}}); err != nil {
 			t.Fatal(err)
 		}

@@ -8,8 +8,8 @@ import (
 )
 
 const (
-	lendFrom    = 32 << 10 // smaller messages are cheaper to copy
-	recycleUpTo = 16 << 20 // a larger buffer is left to the collector
+	minLendBytes    = 32 << 10 // smaller messages are cheaper to copy
+	maxRecycleBytes = 16 << 20 // a larger buffer is left to the collector
 )
 
 // buffers is the process-wide pool of spares that are swapped with Connect's buffers.
@@ -41,16 +41,16 @@ func Recycle(ctx context.Context) {
 	buf := l.buf
 	l.buf = nil
 	l.mu.Unlock()
-	if buf != nil && buf.Cap() <= recycleUpTo {
+	if buf != nil && buf.Cap() <= maxRecycleBytes {
 		buf.Reset()
 		buffers.Put(buf)
 	}
 }
 
-// keep takes buf's memory away from Connect for the request's lease and puts a spare one in its place.
-func keep(ctx context.Context, buf *bytes.Buffer) bool {
+// takeBuffer takes buf's memory away from Connect for the request's lease and puts a spare one in its place.
+func takeBuffer(ctx context.Context, buf *bytes.Buffer) bool {
 	l, ok := ctx.Value(leaseKey{}).(*lease)
-	if !ok || buf.Len() < lendFrom {
+	if !ok || buf.Len() < minLendBytes {
 		return false
 	}
 	l.mu.Lock()

@@ -10,13 +10,13 @@ import (
 // smallBody is the largest request body that is copied to be sent with its header.
 const smallBody = 32 << 10
 
-// InOnePiece sends each small request in one write. net/http flushes the header separately unless it recognizes an in-memory body, which wakes the server twice.
-func InOnePiece(next http.RoundTripper) http.RoundTripper { return onePiece{next} }
+// CoalesceWrites sends each small request in one write. net/http flushes the header separately unless it recognizes an in-memory body, which wakes the server twice.
+func CoalesceWrites(next http.RoundTripper) http.RoundTripper { return coalescingTransport{next} }
 
-type onePiece struct{ next http.RoundTripper }
+type coalescingTransport struct{ next http.RoundTripper }
 
 // RoundTrip implements http.RoundTripper.
-func (t onePiece) RoundTrip(r *http.Request) (*http.Response, error) {
+func (t coalescingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if r.Body == nil || r.ContentLength <= 0 || r.ContentLength > smallBody {
 		return t.next.RoundTrip(r)
 	}
@@ -32,7 +32,7 @@ func (t onePiece) RoundTrip(r *http.Request) (*http.Response, error) {
 }
 
 // CloseIdleConnections is what http.Client calls.
-func (t onePiece) CloseIdleConnections() {
+func (t coalescingTransport) CloseIdleConnections() {
 	if c, ok := t.next.(interface{ CloseIdleConnections() }); ok {
 		c.CloseIdleConnections()
 	}

@@ -45,7 +45,7 @@ func TestSmallRequestIsOneWrite(t *testing.T) {
 		c, err := new(net.Dialer).DialContext(ctx, network, addr)
 		return countedConn{c, &writes}, err
 	}}
-	hc := &http.Client{Transport: InOnePiece(transport)}
+	hc := &http.Client{Transport: CoalesceWrites(transport)}
 	defer hc.CloseIdleConnections()
 	client := malachiv1connect.NewProduceServiceClient(connect.NewClient(connecthttp.NewTransport(hc, web.URL, connecthttp.WithCodecs(New()),
 		connecthttp.WithCompressors())))

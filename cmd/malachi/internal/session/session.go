@@ -111,7 +111,7 @@ func (at target) tlsConfig() (*tls.Config, error) {
 	if at.ca == "" {
 		return nil, nil
 	}
-	roots, err := transport.Authorities(at.ca)
+	roots, err := transport.LoadCAs(at.ca)
 	if err != nil {
 		return nil, err
 	}

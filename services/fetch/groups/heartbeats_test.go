@@ -8,20 +8,20 @@ import (
 )
 
 // The machine is suspended for 20 s of a 30 s session, which the monotonic clock misses.
-func TestSleepCountsForMembers(t *testing.T) {
-	var b beats
+func TestSuspendCountsTowardSession(t *testing.T) {
+	var b heartbeatCache
 	m := &member{id: group.MemberID{7}}
 	m.info.SessionMS = 30_000
 	recorded := time.Now()
-	b.note(m, recorded)
+	b.recordHeartbeat(m, recorded)
 	woken := recorded.Add(time.Second)
-	if alive, due := b.last(m, woken); alive != 29*time.Second || due {
+	if alive, due := b.remainingSession(m, woken); alive != 29*time.Second || due {
 		t.Errorf("after a second: alive for %v, due %v", alive, due)
 	}
 	at := b.young[m.id]
 	at.wall = at.wall.Add(-20 * time.Second)
 	b.young[m.id] = at
-	if alive, due := b.last(m, woken); alive != 9*time.Second || !due {
+	if alive, due := b.remainingSession(m, woken); alive != 9*time.Second || !due {
 		t.Errorf("after a sleep: alive for %v, due %v; want 9s, true", alive, due)
 	}
 }

@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// maxBook bounds the brokers that are remembered.
-	maxBook = 1024
+	// maxKnownBrokers bounds the brokers that are remembered.
+	maxKnownBrokers = 1024
 	// maxBookBytes bounds what is read of the file.
 	maxBookBytes = 1 << 20
 	// bookWarnEvery rate-limits the warning about an unwritable file.
@@ -24,19 +24,19 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// bookFile is the file's JSON, which a line with its CRC32C follows.
-type bookFile struct {
+// peersFile is the file's JSON, which a line with its CRC32C follows.
+type peersFile struct {
 	Format  int               `json:"format"`
 	Cluster string            `json:"cluster_id"`
 	Peers   map[string]*entry `json:"peers"` // by broker id
 }
 
-// loadBook loads the address book. An invalid file is logged and ignored, because the seeds are enough.
-func (m *Membership) loadBook() {
+// loadPeersFile loads the address book. An invalid file is logged and ignored, because the seeds are enough.
+func (m *Membership) loadPeersFile() {
 	if m.cfg.PeersFile == "" {
 		return
 	}
-	f, err := readBook(m.deps.FS, m.cfg.PeersFile)
+	f, err := readPeersFile(m.deps.FS, m.cfg.PeersFile)
 	switch {
 	case vfs.IsNotExist(err):
 		return
@@ -48,13 +48,13 @@ func (m *Membership) loadBook() {
 		return
 	}
 	for s, e := range f.Peers {
-		if id, err := storage.ParseBrokerID(s); err == nil && e != nil && len(m.book) < maxBook {
-			m.book[id] = e
+		if id, err := storage.ParseBrokerID(s); err == nil && e != nil && len(m.addressBook) < maxKnownBrokers {
+			m.addressBook[id] = e
 		}
 	}
 }
 
-func readBook(fs vfs.FS, name string) (b bookFile, err error) {
+func readPeersFile(fs vfs.FS, name string) (b peersFile, err error) {
 	f, err := fs.Open(name)
 	if err != nil {
 		return b, err
@@ -88,8 +88,8 @@ func sumLine(body string) string {
 	return fmt.Sprintf("crc32c %08x\n", crc32.Checksum([]byte(body), castagnoli))
 }
 
-// saveBook atomically replaces the file if the address book has changed.
-func (m *Membership) saveBook() {
+// savePeersFile atomically replaces the file if the address book has changed.
+func (m *Membership) savePeersFile() {
 	if m.cfg.PeersFile == "" {
 		return
 	}
@@ -99,23 +99,23 @@ func (m *Membership) saveBook() {
 		return
 	}
 	m.dirty = false
-	f := bookFile{Format: 1, Cluster: m.cfg.Cluster.String(), Peers: make(map[string]*entry, len(m.book))}
-	for id, e := range m.book {
+	f := peersFile{Format: 1, Cluster: m.cfg.Cluster.String(), Peers: make(map[string]*entry, len(m.addressBook))}
+	for id, e := range m.addressBook {
 		copied := *e
 		f.Peers[id.String()] = &copied
 	}
 	m.mu.Unlock()
-	if err := writeBook(m.deps.FS, m.cfg.PeersFile, f); err != nil {
+	if err := writePeersFile(m.deps.FS, m.cfg.PeersFile, f); err != nil {
 		m.mu.Lock()
 		m.dirty = true
 		m.mu.Unlock()
-		if m.told.may("book", bookWarnEvery) {
+		if m.logLimiter.allow("book", bookWarnEvery) {
 			m.log.Warn("failed to write the file of known brokers; retrying", "file", m.cfg.PeersFile, "error", err)
 		}
 	}
 }
 
-func writeBook(fs vfs.FS, name string, b bookFile) error {
+func writePeersFile(fs vfs.FS, name string, b peersFile) error {
 	body, err := json.Marshal(b)
 	if err != nil {
 		return err

@@ -14,8 +14,8 @@ import (
 // maxWait limits a long poll, during which the member sends no heartbeat.
 const maxWait = 10 * time.Second
 
-// heldWait limits a long poll while the member still holds a range that is being reassigned.
-const heldWait = 1000
+// revokingWaitMS limits a long poll while the member still holds a range that is being reassigned.
+const revokingWaitMS = 1000
 
 // Poll joins the group if needed, commits the processed records, and returns a page.
 func (s *Service) Poll(ctx context.Context, req *v1.PollRequest) (*v1.PollResponse, error) {
@@ -24,11 +24,11 @@ func (s *Service) Poll(ctx context.Context, req *v1.PollRequest) (*v1.PollRespon
 	if most := int32(maxWait / time.Millisecond); page.WaitMs < 0 || page.WaitMs > most {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "wait_ms %d: want 0 to %d", page.WaitMs, most)
 	}
-	if err := s.deps.Fetch.Checked(ctx, page); err != nil { // validate before joining
+	if err := s.deps.Fetch.ValidateRequest(ctx, page); err != nil { // validate before joining
 		return nil, err
 	}
 	if req.GetMember() == "" && req.GetEnd() != "" {
-		if _, _, err := s.deps.Fetch.Place(ctx, req.GetTopic(), req.GetEnd(), nil); err != nil {
+		if _, _, err := s.deps.Fetch.ResolveStart(ctx, req.GetTopic(), req.GetEnd(), nil); err != nil {
 			return nil, err
 		}
 	}
@@ -49,13 +49,13 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 		if err != nil {
 			return nil, err
 		}
-		return s.turn(m, &group.PollPlan{Read: group.PlanPoll(m.group, group.Place{Member: m.id}, group.Place{Member: m.id}, m.lineage()).Read})
+		return s.emptyPollResponse(m, &group.PollPlan{Read: group.PlanPoll(m.group, group.Place{Member: m.id}, group.Place{Member: m.id}, m.lineage()).Read})
 	}
-	m, err := s.find(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
+	m, err := s.findMember(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
 	if err != nil {
 		return nil, err
 	}
-	read, err := s.place(m, req.GetCursor())
+	read, err := s.parseMemberCursor(m, req.GetCursor())
 	if err != nil {
 		return nil, err
 	}
@@ -72,68 +72,68 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 			return nil, err
 		}
 	}
-	err = s.tell(ctx, m, group.Act, func() []group.Worked { return group.PlanPoll(m.group, read, worked, m.lineage()).Worked })
+	err = s.commitWithRetry(ctx, m, group.Act, func() []group.Worked { return group.PlanPoll(m.group, read, worked, m.lineage()).Worked })
 	if err != nil {
 		return nil, err
 	}
-	stand := group.PlanPoll(m.group, read, worked, m.lineage())
-	if stand.NeedsNewCursor(read) {
-		return s.turn(m, &stand)
+	plan := group.PlanPoll(m.group, read, worked, m.lineage())
+	if plan.NeedsNewCursor(read) {
+		return s.emptyPollResponse(m, &plan)
 	}
-	return s.read(ctx, m, &stand, page, end)
+	return s.readPage(ctx, m, &plan, page, end)
 }
 
-// turn returns an empty page whose cursor reflects the member's new assignment.
-func (s *Service) turn(m *member, stand *group.PollPlan) (*v1.PollResponse, error) {
-	cursor, err := token(m, stand, stand.Read)
+// emptyPollResponse returns an empty page whose cursor reflects the member's new assignment.
+func (s *Service) emptyPollResponse(m *member, plan *group.PollPlan) (*v1.PollResponse, error) {
+	cursor, err := encodeMemberCursor(m, plan, plan.Read)
 	if err != nil {
 		return nil, err
 	}
-	return answer(m, &v1.FetchResponse{Cursor: cursor}), nil
+	return newPollResponse(m, &v1.FetchResponse{Cursor: cursor}), nil
 }
 
-func token(m *member, stand *group.PollPlan, f frontier.Frontier) (string, error) {
+func encodeMemberCursor(m *member, plan *group.PollPlan, f frontier.Frontier) (string, error) {
 	f.Topic = m.topic.UID
-	p := stand.Place(m.group, m.id, f)
+	p := plan.Place(m.group, m.id, f)
 	return p.MemberToken(m.id, p.Generation)
 }
 
-func answer(m *member, page *v1.FetchResponse) *v1.PollResponse {
-	return &v1.PollResponse{Member: m.id.String(), Page: page, Assignment: assignment(m), AliveMs: int32(m.alive.Milliseconds())}
+func newPollResponse(m *member, page *v1.FetchResponse) *v1.PollResponse {
+	return &v1.PollResponse{Member: m.id.String(), Page: page, Assignment: encodeAssignment(m), AliveMs: int32(m.alive.Milliseconds())}
 }
 
-// read returns the next page. The long poll ends early if the assignment changes.
-func (s *Service) read(
-	ctx context.Context, m *member, stand *group.PollPlan, page *v1.FetchRequest, end *frontier.Frontier,
+// readPage returns the next page. The long poll ends early if the assignment changes.
+func (s *Service) readPage(
+	ctx context.Context, m *member, plan *group.PollPlan, page *v1.FetchRequest, end *frontier.Frontier,
 ) (*v1.PollResponse, error) {
 	page.WaitMs = min(page.GetWaitMs(), int32(m.info.SessionMS/3)) // leave time for the next heartbeat
-	if len(stand.Held) > 0 {                                       // only the next call can release the range
-		page.WaitMs = min(page.GetWaitMs(), heldWait)
+	if len(plan.Held) > 0 {                                        // only the next call can release the range
+		page.WaitMs = min(page.GetWaitMs(), revokingWaitMS)
 	}
 	id := m.groupID()
 	wake, done := s.deps.Records.GroupChanged(id)
 	defer done()
 	part := fetch.Part{
-		End:    end,
-		Wake:   wake,
-		Over:   func() bool { return !group.SameAssignment(m.group, s.deps.Records.CachedGroup(id), m.id) },
-		Cursor: func(f frontier.Frontier) (string, error) { return token(m, stand, f) },
+		End:     end,
+		Wake:    wake,
+		Changed: func() bool { return !group.SameAssignment(m.group, s.deps.Records.CachedGroup(id), m.id) },
+		Cursor:  func(f frontier.Frontier) (string, error) { return encodeMemberCursor(m, plan, f) },
 	}
-	if part.Over() { // since the group was read
-		return s.turn(m, stand)
+	if part.Changed() { // since the group was read
+		return s.emptyPollResponse(m, plan)
 	}
-	f := stand.Read
+	f := plan.Read
 	f.Topic = m.topic.UID
 	out, err := s.deps.Fetch.Page(ctx, m.topic, f, page, part)
 	if err != nil {
 		return nil, err
 	}
-	committed := whole(m.topic, m.group)
+	committed := committedFrontier(m.topic, m.group)
 	// A member without ranges may yet inherit those of a member that has died.
-	if out.GetAtTail() && len(stand.Read.Positions)+len(stand.Held) == 0 {
+	if out.GetAtTail() && len(plan.Read.Positions)+len(plan.Held) == 0 {
 		*out.AtTail = s.deps.Fetch.IsAtEnd(ctx, m.topic, committed, end)
 	}
-	resp := answer(m, out)
-	resp.SplitPending = len(m.group.Members) > 1 && !stand.ReadsWithin(committed)
+	resp := newPollResponse(m, out)
+	resp.SplitPending = len(m.group.Members) > 1 && !plan.ReadsWithin(committed)
 	return resp, nil
 }
