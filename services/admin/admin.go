@@ -77,7 +77,7 @@ func New(deps Deps) *Service { return &Service{deps: deps} }
 
 func validName(name string) error {
 	if err := metadata.ValidTopicName(name); err != nil {
-		return &rpc.Error{Reason: v1.Reason_INVALID_TOPIC_NAME, Text: "topic name", Cause: err}
+		return &rpc.Error{Reason: v1.Reason_INVALID_TOPIC_NAME, Cause: err}
 	}
 	return nil
 }

@@ -276,7 +276,7 @@ func parsePolicyChange(name string, set *v1.PolicySettings, unset []string) (roo
 // CreatePolicy creates a policy.
 func (s *Service) CreatePolicy(ctx context.Context, req *v1.CreatePolicyRequest) (*v1.CreatePolicyResponse, error) {
 	if err := metadata.ValidPolicyName(req.GetName()); err != nil {
-		return nil, &rpc.Error{Reason: v1.Reason_INVALID_ARGUMENT, Text: "policy name", Cause: err}
+		return nil, &rpc.Error{Reason: v1.Reason_INVALID_ARGUMENT, Cause: err}
 	}
 	set, err := parsePolicyChange(req.GetName(), req.GetSettings(), nil)
 	if err != nil {

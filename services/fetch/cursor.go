@@ -27,7 +27,7 @@ func (s *Service) resolveStart(
 		}
 	}
 	if err := metadata.ValidTopicName(name); err != nil {
-		return nil, f, &rpc.Error{Reason: v1.Reason_INVALID_TOPIC_NAME, Text: "topic name", Cause: err}
+		return nil, f, &rpc.Error{Reason: v1.Reason_INVALID_TOPIC_NAME, Cause: err}
 	}
 	// A start position needs the read too: the cache may hold a deleted topic of this name.
 	if t, err = s.readTopic(ctx, name); err != nil {

@@ -123,7 +123,7 @@ func (s *Service) findTopic(ctx context.Context, name string) (*metadata.Topic, 
 		return t, nil
 	}
 	if err := metadata.ValidTopicName(name); err != nil {
-		return nil, &rpc.Error{Reason: v1.Reason_INVALID_TOPIC_NAME, Text: "topic name", Cause: err}
+		return nil, &rpc.Error{Reason: v1.Reason_INVALID_TOPIC_NAME, Cause: err}
 	}
 	if err := s.deps.Topics.CheckContact(name); err != nil {
 		return nil, err

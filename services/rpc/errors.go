@@ -123,10 +123,13 @@ type Error struct {
 }
 
 func (e *Error) Error() string {
-	if e.Cause != nil {
-		return e.Text + ": " + e.Cause.Error()
+	switch {
+	case e.Cause == nil:
+		return e.Text
+	case e.Text == "":
+		return e.Cause.Error()
 	}
-	return e.Text
+	return e.Text + ": " + e.Cause.Error()
 }
 
 // Unwrap gives the cause.

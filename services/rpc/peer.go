@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"runtime/debug"
+	"strings"
 	"sync"
 	"time"
 
@@ -82,8 +83,21 @@ func FromPeer(broker storage.BrokerID, e *intrav1.PeerError) error {
 	if e.GetOutcomeUnknown() {
 		err = fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
 	}
-	return fmt.Errorf("broker %s: %.300s: %w", broker, e.GetText(), err)
+	text := fmt.Sprintf("broker %s: %.300s", broker, e.GetText())
+	if !strings.Contains(text, err.Error()) {
+		text += ": " + err.Error()
+	}
+	return &relayedError{text, err}
 }
+
+// relayedError matches its sentinels without printing them, because the peer's message already names them.
+type relayedError struct {
+	text      string
+	sentinels error
+}
+
+func (e *relayedError) Error() string { return e.text }
+func (e *relayedError) Unwrap() error { return e.sentinels }
 
 // Refused returns the sentinel for a code, or storage.ErrUnavailable for an unknown code.
 func Refused(n intrav1.Refusal) error {

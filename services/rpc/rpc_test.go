@@ -302,3 +302,18 @@ func TestMissingContentTypeIsNamed(t *testing.T) {
 		}
 	}
 }
+
+func TestErrorsNameTheirCauseOnce(t *testing.T) {
+	cause := fmt.Errorf("append: %w", storage.ErrFenced)
+	unnamed := PeerError(cause)
+	unnamed.Text = "seal"
+	for want, err := range map[string]error{
+		"append: segment is fenced":                          &Error{Cause: cause},
+		"broker 0000000000000001: append: segment is fenced": FromPeer(1, PeerError(cause)),
+		"broker 0000000000000001: seal: segment is fenced":   FromPeer(1, unnamed),
+	} {
+		if err.Error() != want || !errors.Is(err, storage.ErrFenced) {
+			t.Errorf("got %q, want ErrFenced with message %q", err, want)
+		}
+	}
+}
