@@ -30,7 +30,9 @@ type Name struct {
 func SegmentPrefix(c storage.ClusterID) string { return hex.EncodeToString(c[:]) + "/v1/" }
 
 // TopicPrefix returns the key prefix of a topic's segments.
-func TopicPrefix(c storage.ClusterID, t storage.TopicUID) string { return SegmentPrefix(c) + t.String() + "/" }
+func TopicPrefix(c storage.ClusterID, t storage.TopicUID) string {
+	return SegmentPrefix(c) + t.String() + "/"
+}
 
 // Key returns the object key.
 func (n Name) Key(c storage.ClusterID) string {

@@ -95,8 +95,12 @@ type findingError struct {
 
 func (c findingError) Error() string { return c.text }
 
-func fault(format string, args ...any) error { return findingError{Fault, fmt.Sprintf(format, args...)} }
-func warn(format string, args ...any) error  { return findingError{Warning, fmt.Sprintf(format, args...)} }
+func fault(format string, args ...any) error {
+	return findingError{Fault, fmt.Sprintf(format, args...)}
+}
+func warn(format string, args ...any) error {
+	return findingError{Warning, fmt.Sprintf(format, args...)}
+}
 
 func withCheckTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(ctx, checkTimeout, fmt.Errorf("no response within %v", checkTimeout))

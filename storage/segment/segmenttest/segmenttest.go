@@ -10,7 +10,7 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// Sealed is the file of a sealed segment, and what is recorded of it.
+// Sealed is a sealed segment's file and metadata.
 type Sealed struct {
 	File   []byte
 	End    storage.End

@@ -1,12 +1,8 @@
-// Package faultfs wraps a vfs.FS and makes operations fail on purpose: exactly the nth, those that a rule picks, or all that need
-// space. It counts and can write down every operation.
+// Package faultfs wraps a vfs.FS to inject faults: in the nth operation, in those that match a rule, or in all that need space. It counts and can trace every operation.
 //
-// Mutating operations (create, mkdir, rename, remove, write, truncate, allocate, sync, syncdir, syncfs, lock) and reading ones
-// (open, openwrite, opendirect, list, stat, space, read, size) are numbered apart, each from 0, so a test can fail mutation 0, 1,
-// 2, … until none is left. Close, StartWriteback and DropCached have no number. Close can be failed by a rule; the file is closed then too.
+// Mutations (create, mkdir, rename, remove, write, truncate, allocate, sync, syncdir, syncfs, lock) and reads (open, openwrite, opendirect, list, stat, space, read, size) are numbered separately from 0, so a test can fail each in turn. Close, StartWriteback and DropCached are not numbered. A rule can fail Close, which still closes the file.
 //
-// One lock guards the counters; it is not held while the wrapped file system works. Concurrent operations are numbered in the
-// order in which they arrive. There are no goroutines and nothing survives a crash.
+// One lock guards the counters and is not held during the wrapped call. Concurrent operations are numbered in arrival order. There are no goroutines.
 package faultfs
 
 import (
@@ -18,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// ErrInjected is what operations fail with when the test has no wish of its own.
+// ErrInjected is the default error of an injected fault.
 var ErrInjected = errors.New("injected fault")
 
 // Kind names an operation.
@@ -65,7 +61,7 @@ type Op struct {
 	To     string // the new name of a rename
 	Off    int64
 	Len    int64 // bytes; the new length of a truncate
-	Direct bool  // the file was opened direct, and is
+	Direct bool  // the file uses direct I/O
 }
 
 // String is the operation on one line, without its number.
@@ -96,8 +92,7 @@ const (
 	Half
 	// Whole: the operation is carried out, and reported as failed.
 	Whole
-	// Drop: a sync makes nothing durable and the system forgets what was dirty, as Linux does: a later sync succeeds and proves
-	// nothing. Needs a file system that can do it (memfs); with another one it is Nothing. Operations that are no sync: Nothing.
+	// Drop makes a failed sync discard the dirty state, as Linux does, so a later sync succeeds without persisting it. It needs memfs, and otherwise acts like Nothing.
 	Drop
 )
 
@@ -130,7 +125,7 @@ type FS struct {
 	rules     []func(Op) *Fault
 	budget    int64            // bytes that files may still grow by; Unlimited
 	reserved  map[string]int64 // name -> end of what Allocate reserved, charged already
-	tracing   map[bool]bool    // Kind.Reads -> write down
+	tracing   map[bool]bool    // whether to trace, by Kind.Reads
 	trace     []string
 }
 
@@ -225,7 +220,7 @@ func (f *FS) Fired() int {
 	return f.fired
 }
 
-// StartTrace begins to write down mutating operations, and reading ones too if reads is set, and forgets earlier lines.
+// StartTrace clears the trace and starts recording mutations, and reads too if reads is set.
 func (f *FS) StartTrace(reads bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -243,7 +238,7 @@ func (f *FS) TakeTrace() []string {
 	return out
 }
 
-// begin numbers an operation and decides its fate.
+// begin numbers an operation and returns its fault, if any.
 func (f *FS) begin(op *Op) *Fault {
 	f.mu.Lock()
 	var planned *Fault
@@ -299,7 +294,7 @@ func cause(err error) string {
 	return err.Error()
 }
 
-// run carries out one operation: call does it whole, part (may be nil) does what the effects Half and Drop ask for.
+// run runs one operation. call performs it, and part, if not nil, implements the Half and Drop effects.
 func (f *FS) run(op Op, call func() error, part func(Effect) error) error {
 	fault := f.begin(&op)
 	err := f.carryOut(op, fault, call, part)

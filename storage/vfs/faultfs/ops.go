@@ -8,7 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// What memfs can do on top of the contract; see Drop.
+// Optional memfs methods for the Drop effect.
 type (
 	dropFile interface{ DropUnsynced() }
 	dropFS   interface {
@@ -22,7 +22,7 @@ func (f *FS) wrap(h vfs.File, name string, direct bool) *file {
 	return &file{fs: f, inner: h, name: name, direct: direct}
 }
 
-// opened runs an operation that returns a file. One that is to fail after its whole effect closes what it opened.
+// opened runs an operation that returns a file, and closes the file if the operation is made to fail.
 func (f *FS) opened(op Op, call func() (vfs.File, bool, error)) (vfs.File, bool, error) {
 	var h vfs.File
 	var direct bool
@@ -203,7 +203,7 @@ var _ vfs.File = (*file)(nil)
 
 // ReadAt implements vfs.File.
 func (h *file) ReadAt(p []byte, off int64) (n int, err error) {
-	// The end of a file is no failure and not worth a line, so it does not go through run's error.
+	// io.EOF is not a failure, so it is kept out of the trace.
 	var end error
 	err = h.fs.run(Op{Kind: Read, Name: h.name, Off: off, Len: int64(len(p)), Direct: h.direct}, func() (err error) {
 		n, err = h.inner.ReadAt(p, off)

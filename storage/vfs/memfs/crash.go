@@ -19,8 +19,7 @@ const (
 	UnitSector                     // 512 bytes of a file
 )
 
-// Unit is one thing that is not durable yet: a power cut keeps or loses it whole, independently of every other. Units are
-// comparable; in one state of a file system no two are equal, and Unsynced and CrashClone use equal ones.
+// Unit is an unsynced change that a power loss keeps or discards atomically, independently of all others. Units are comparable and unique within one state, and Unsynced and CrashClone report the same ones.
 type Unit struct {
 	Kind UnitKind
 	// Name is the file, or for entries the name the operation is about (the old one of a rename).
@@ -29,7 +28,7 @@ type Unit struct {
 	Index int64
 	// Entry is "create", "remove", "rename NEW", "rename-in" or "rename-out" (a rename between directories is one unit in each).
 	Entry string
-	// Dropped units were given up by a failed sync: no later sync makes them durable, but the power cut may still find them.
+	// Dropped units were discarded by a failed sync. No later sync makes them durable, but they may still survive a power loss.
 	Dropped bool
 
 	ino, seq uint64
@@ -79,13 +78,9 @@ func (f *FS) Unsynced() []Unit {
 	return out
 }
 
-// CrashClone returns the file system as a power cut now would leave it if exactly the unsynced units for which keep answers true
-// had reached the device. keep is called once per unit in the order of Unsynced and must not use f; nil keeps none. Everything
-// in the clone is durable, no lock is held, and reservations of space are gone. The clone has f's options, no hook, and shares
-// nothing with f that either can change. It costs about a microsecond per file: bytes are copied only where one side writes later.
+// CrashClone returns the file system after a power loss in which exactly the units accepted by keep reached the device. keep is called once per unit, in the order of Unsynced, and must not use f; nil keeps none. The clone is fully durable and has f's options, but no locks, reservations or hook. Data is copy-on-write, so cloning takes about a microsecond per file.
 //
-// A directory that would be reached by two names (its move to another directory was kept by half) appears under the first one
-// only, as a file system check would leave it.
+// A directory left with two names by a half-persisted rename keeps only the first, as after fsck.
 func (f *FS) CrashClone(keep func(Unit) bool) *FS {
 	if keep == nil {
 		keep = func(Unit) bool { return false }
@@ -105,7 +100,7 @@ func (f *FS) CrashClone(keep func(Unit) bool) *FS {
 	return c
 }
 
-// settle replaces the old inodes that a cloned directory names by their images and counts links, from the root down.
+// settle replaces the original inodes in a cloned tree with their crash images and counts links.
 func (n *inode) settle(images map[*inode]*inode, at string) {
 	n.durable = make(map[string]*inode, len(n.entries))
 	for _, name := range sortedNames(n.entries) {

@@ -117,7 +117,7 @@ func (f *FS) write(n *inode, p []byte, off int64) (int, error) {
 	if done > 0 && end > n.vol.size {
 		n.resize(end, f.newSeq())
 	}
-	// The next writeback of a rewritten tail also brings the length that a failed one gave up.
+	// Rewriting the tail also restores a size change that a failed sync dropped.
 	if last := len(n.sizes) - 1; last >= 0 && n.sizes[last].dropped && end > n.dur.size {
 		n.sizes[last].dropped = false
 	}
@@ -211,7 +211,7 @@ func (h *file) Truncate(size int64) error {
 	}, nil)
 }
 
-// before is what a file takes, if anyone counts.
+// before returns a file's space usage if the capacity is limited.
 func (f *FS) before(n *inode) uint64 {
 	if f.opts.Capacity == 0 {
 		return 0
@@ -253,7 +253,7 @@ func (h *file) Allocate(off, n int64) error {
 // StartWriteback implements vfs.File. A crash clone may keep any sector at any time, so there is nothing to do.
 func (h *file) StartWriteback(int64, int64) {}
 
-// DropCached implements vfs.File: there is no other place that the bytes could come from.
+// DropCached implements vfs.File. It does nothing.
 func (h *file) DropCached(int64, int64) {}
 
 // Close implements vfs.File.

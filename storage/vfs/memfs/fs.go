@@ -1,13 +1,8 @@
-// Package memfs is a file system in memory that knows what a power cut would leave. It keeps, beside what programs see, what is
-// durable, and the units in between: 512-byte sectors, file lengths, and operations on directory entries. CrashClone makes a new
-// file system from the durable state and any choice of those units, so a test can see every outcome that the contract of vfs
-// allows, torn writes included, at every operation.
+// Package memfs is an in-memory file system that simulates power loss. It tracks the visible state, the durable state, and the unsynced units between them: 512-byte sectors, file sizes and directory operations. CrashClone combines the durable state with any subset of those units, so tests can explore every outcome that vfs allows, including torn writes.
 //
-// A hook (OnOp) is called after each operation. Durability is granted after the hook returns: a crash clone made inside it sees
-// the sync, or the direct write, that was asked for and not finished.
+// A hook (OnOp) runs after each operation and before it becomes durable, so a clone made in the hook sees an unfinished sync or direct write.
 //
-// One lock guards the state, and one more makes mutating operations, hooks included, happen one after the other. There are no
-// goroutines.
+// One lock guards the state, and another serializes mutations and their hooks. There are no goroutines.
 package memfs
 
 import (
@@ -29,7 +24,7 @@ type Options struct {
 	// Capacity in bytes; 0 is no limit. Files take whole blocks of vfs.BlockSize; names and holes take nothing.
 	Capacity uint64
 
-	// Lies, for tests of tests: the operation reports success and makes nothing durable.
+	// For negative controls: these operations report success without making anything durable.
 	LieSync    bool // File.Sync
 	LieDirSync bool // FS.SyncDir
 	LieDirect  bool // WriteAt of a direct file
@@ -115,18 +110,14 @@ func newDir(id uint64) *inode {
 	return &inode{id: id, dir: true, entries: map[string]*inode{}, durable: map[string]*inode{}}
 }
 
-// OnOp sets the hook, nil for none. It is called after each mutating operation took effect and before its caller gets the answer;
-// for one that makes something durable, a first time before that and a second time (Done) after. Calls come one at a time, on the
-// goroutine of the operation. The hook may read, list units and clone; a mutating operation on the same file system from inside
-// it never returns. Operations that failed without effect don't reach it.
+// OnOp sets the hook, or clears it if nil. The hook runs on the caller's goroutine after each mutation takes effect, and again with Done set if the mutation makes data durable. Calls are serialized. The hook may read, list units and clone, but a mutation from it deadlocks. Operations that fail without effect are not reported.
 func (f *FS) OnOp(hook func(Op)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.hook = hook
 }
 
-// do runs one mutating operation: apply changes the volatile state and reports whether there was a change; then the hook; then
-// settle makes durable (nil: nothing to make so). Both run under mu. The operation may change op's extent in apply.
+// do calls apply, which changes the volatile state and may adjust op; then the hook; then settle, if not nil, which makes the change durable. apply and settle run under mu.
 func (f *FS) do(op *Op, apply func() (changed bool, err error), settle func()) error {
 	f.ops.Lock()
 	defer f.ops.Unlock()
@@ -522,7 +513,7 @@ func (f *FS) Lock(name string) (io.Closer, error) {
 	return h, nil
 }
 
-// Space implements vfs.FS. Without a capacity it is a terabyte that never gets less.
+// Space implements vfs.FS. Without a capacity it always reports a terabyte.
 func (f *FS) Space(name string) (free, total uint64, err error) {
 	clean, err := vfs.CleanName(name)
 	if err != nil {

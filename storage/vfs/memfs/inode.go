@@ -5,7 +5,7 @@ import (
 	"math/bits"
 )
 
-// inode is a file or directory: what is there now, what is durable, and the units between the two.
+// inode is a file or directory, with its volatile state, durable state and unsynced units.
 type inode struct {
 	id      uint64
 	path    string // last known
@@ -26,15 +26,13 @@ type inode struct {
 	pending []entryOp         // what separates them, oldest first
 }
 
-// mark says which sectors of a page are newer than the durable ones. dropped ones are so too, but no sync will write them: the
-// system has forgotten that they are dirty.
+// mark tracks a page's unsynced sectors. Dropped sectors also differ from the durable state, but no sync writes them.
 type mark struct {
 	dirty, dropped uint8
 	reserved       bool // Allocate took space for this page
 }
 
-// sizeChange is a pending length. Growth upon growth is one change; each cut is its own, because what lies beyond it must not
-// come back when the cut is kept.
+// sizeChange is an unsynced size. Consecutive extensions merge. Each truncation is separate, so that truncated data cannot reappear if it persists.
 type sizeChange struct {
 	seq     uint64
 	size    int64
@@ -106,7 +104,7 @@ func (n *inode) clean(i int64, mask uint8) {
 // resize sets the volatile length and notes the change as a unit.
 func (n *inode) resize(size int64, seq uint64) {
 	growth := size > n.vol.size
-	if !growth { // nothing beyond the cut can be written any more; the sector it goes through is (its tail becomes zero)
+	if !growth { // sectors past the new end are no longer dirty, and the one containing it is, because its tail is zeroed
 		first := (size + sectorSize - 1) / sectorSize
 		for i := first / pageSectors; i < int64(len(n.marks)); i++ {
 			mask := uint8(0xff)
@@ -174,8 +172,7 @@ func (n *inode) syncPages(first, end int64) {
 	n.dur.trim()
 }
 
-// drop marks everything unsynced as clean without making it durable, as a kernel does after a failed writeback. Cuts stay: they
-// are metadata.
+// drop marks unsynced data as clean without persisting it, as a kernel does after a failed writeback. Truncations are metadata and are kept.
 func (n *inode) drop() {
 	for i := range n.marks {
 		n.marks[i].dropped |= n.marks[i].dirty
@@ -202,7 +199,7 @@ func (n *inode) syncEntries() {
 	n.pending = append([]entryOp(nil), n.pending[fold:]...)
 }
 
-// crashed is what n is after a power cut that kept the units for which keep answers true. Directories still name the old inodes.
+// crashed returns n after a power loss that preserves the units accepted by keep. Directories still refer to the original inodes.
 func (n *inode) crashed(keep func(Unit) bool) *inode {
 	c := &inode{id: n.id, path: n.path, dir: n.dir}
 	if n.dir {
@@ -239,7 +236,7 @@ func (n *inode) crashed(keep func(Unit) bool) *inode {
 	return c
 }
 
-// units calls yield for each unit of n, in the order in which crashed asks for them.
+// units calls yield for each unit of n, in the order that crashImage uses.
 func (n *inode) units(yield func(Unit)) {
 	for _, e := range n.pending {
 		if !e.durable {

@@ -1,5 +1,4 @@
-// Package vfstest is the acceptance suite of vfs.FS: what every maker must do while the power is on. What must be there after a
-// power cut is tested with memfs, which can cut it.
+// Package vfstest is the conformance suite for vfs.FS implementations. Durability after a power loss is tested separately, with memfs.
 package vfstest
 
 import (
@@ -303,7 +302,7 @@ func testRename(t *testing.T, f vfs.FS) {
 	ok(t, err)
 	ok(t, f.Rename("a", "b"))
 	holds(t, f, "b", "A")
-	has(t, h, "B") // who has it open keeps the old one
+	has(t, h, "B") // an open handle keeps the old file
 	ok(t, h.Close())
 	_, err = f.Stat("a")
 	is(t, "the old name", err, fs.ErrNotExist)

@@ -30,11 +30,11 @@ const (
 // FaultKind is a way to misbehave.
 type FaultKind uint8
 
-// The menu.
+// Fault kinds.
 const (
-	// Throttle503: SlowDown; nothing is done.
+	// Throttle503 rejects the request with SlowDown.
 	Throttle503 FaultKind = iota + 1
-	// Internal500: an answer that says nothing; nothing is done.
+	// Internal500 rejects the request with an internal error.
 	Internal500
 	// Denied403: nothing is done.
 	Denied403
@@ -44,15 +44,15 @@ const (
 	Conflict409
 	// Precondition412: a put is refused as if there were an object.
 	Precondition412
-	// HangBefore: no answer ever comes; nothing is done.
+	// HangBefore never responds and has no effect.
 	HangBefore
-	// HangAfterHeaders: the request is carried out; a body stops in its middle, any other answer does not come.
+	// HangAfterHeaders performs the request, then stalls mid-body or never responds.
 	HangAfterHeaders
-	// LostReply: the request is carried out, and the connection breaks before the answer.
+	// LostReply performs the request and drops the response.
 	LostReply
-	// ShortBody: a body ends in its middle, as if that were all.
+	// ShortBody ends a body halfway, without an error.
 	ShortBody
-	// WrongBody: one bit of a body is another; of a put's, it is stored so.
+	// WrongBody flips a bit in a response body or in a stored put.
 	WrongBody
 	// StaleList: a list shows what was there when the fault was injected.
 	StaleList
@@ -60,28 +60,28 @@ const (
 	Delayed
 	// DeleteNothing: a deletion is reported and not done.
 	DeleteNothing
-	// DeleteSome: every second key of a deletion fails, inside an answer that says 200.
+	// DeleteSome fails every second key of a delete, within a 200 response.
 	DeleteSome
-	// Twice: a request to complete an upload is carried out twice, as by a proxy that repeats it; the second answer arrives.
+	// Twice completes a multipart upload twice, like a retrying proxy, and returns the second response.
 	Twice
 	// Unconditional: IfAbsent is ignored, and what is there replaced.
 	Unconditional
-	// Archived: for Get; the object is archived, so that it is described and listed, and none of its bytes is given.
+	// Archived fails Get as for an archived object. Head and List still work.
 	Archived
-	// Invalid400: the request is refused as one that the store does not do, such as a storage class that it does not have.
+	// Invalid400 rejects the request as unsupported, as for an unknown storage class.
 	Invalid400
 )
 
-// Fault is one entry of the menu, injected.
+// Fault describes a fault and the requests that it affects.
 type Fault struct {
 	Kind FaultKind
-	// Op it meets; Any meets all.
+	// Op is the operation to match, or Any.
 	Op Op
-	// Prefix of the keys it meets.
+	// Prefix is the key prefix to match.
 	Prefix string
-	// Skip lets that many requests pass before.
+	// Skip is the number of matching requests to let through first.
 	Skip int
-	// Times is how many it meets, then it is spent; 0 is all.
+	// Times limits the affected requests. 0 is unlimited.
 	Times int
 }
 
@@ -91,7 +91,7 @@ type armed struct {
 	stale map[string]object
 }
 
-// Inject adds a fault. Of several that meet a request, the one that was injected first is carried out.
+// Inject adds a fault. If several match a request, the earliest applies.
 func (s *Store) Inject(f Fault) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -102,7 +102,7 @@ func (s *Store) Inject(f Fault) {
 	s.faults = append(s.faults, a)
 }
 
-// Heal removes all faults and tells how many requests they met: a test whose fault met none has shown nothing.
+// Heal removes all faults and returns how many requests they affected, so that tests can check that a fault fired.
 func (s *Store) Heal() (met int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -123,7 +123,7 @@ func (s *Store) Reveal() {
 	}
 }
 
-// pick finds the fault that a request meets. Under mu.
+// pick returns the fault for a request, if any. Called with mu held.
 func (s *Store) pick(op Op, key string) *armed {
 	for _, f := range s.faults {
 		if f.Op != Any && f.Op != op || !strings.HasPrefix(key, f.Prefix) || f.Times > 0 && f.hits == f.Skip+f.Times {
@@ -155,7 +155,7 @@ func answer(op Op, key string, kind error, status int, code string) error {
 	return &objectstore.Error{Op: string(op), Key: key, Kind: kind, Status: status, Code: code, RequestID: "mem"}
 }
 
-// refuse is the answer of faults that carry nothing out.
+// refuse returns the error of a fault that rejects the request.
 func (a *armed) refuse(op Op, key string) error {
 	switch a.kind() {
 	case Throttle503:

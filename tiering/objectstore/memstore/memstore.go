@@ -1,9 +1,6 @@
-// Package memstore is a bucket in memory, for tests, that can misbehave in every way that real ones were seen to (Fault), and be
-// slow on purpose. It is a driver like the others: it makes one attempt, checks what it is given and what it is told, and passes
-// the same suite.
+// Package memstore is an in-memory bucket for tests, with injectable latency and the faults observed in real stores. Like other drivers, it makes one attempt, validates requests and responses, and passes the objecttest suite.
 //
-// Nothing survives the process. One lock guards the state and is held only to copy; there are no goroutines. All waiting (latency,
-// hanging) ends with the caller's context and works under testing/synctest.
+// One lock guards the state, and there are no goroutines. Delays and hangs end with the caller's context and work under testing/synctest.
 package memstore
 
 import (
@@ -26,7 +23,7 @@ import (
 // maxSkew is how far apart clocks may be before requests are refused, as in S3.
 const maxSkew = 15 * time.Minute
 
-// Config is a memstore's values.
+// Config configures a Store.
 type Config struct {
 	// Latency of every request before its first byte. 0 is none.
 	Latency time.Duration
@@ -104,7 +101,7 @@ func (s *Store) Calls(op Op) int {
 	return s.calls[op]
 }
 
-// SetRules sets what the store says that it does by itself; it does nothing of the kind.
+// SetRules sets the lifecycle rules that the store reports. They are not applied.
 func (s *Store) SetRules(r objectstore.Rules) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -150,7 +147,7 @@ func (s *Store) Damage(key string, off int64) bool {
 	return true
 }
 
-// begin is the way of a request to the store: latency, then the faults that keep it from being carried out.
+// begin applies latency and any fault that prevents the request.
 func (s *Store) begin(ctx context.Context, op Op, key string) (*armed, error) {
 	s.mu.Lock()
 	s.calls[op]++
@@ -181,7 +178,7 @@ func (s *Store) begin(ctx context.Context, op Op, key string) (*armed, error) {
 	return fault, nil
 }
 
-// reply is the way back: err unless the answer arrives.
+// reply returns an error if a fault loses or stalls the response.
 func (s *Store) reply(ctx context.Context, fault *armed, op Op, key string) error {
 	switch fault.kind() {
 	case LostReply:
@@ -264,7 +261,7 @@ func (s *Store) Put(ctx context.Context, key string, c objectstore.Content, opts
 	return objectstore.Confirm(ctx, s, "put", objectstore.WantContent(c), info)
 }
 
-// object finds what a reader sees. Under no lock.
+// object returns an object unless it is missing or hidden. It takes mu.
 func (s *Store) object(op Op, key string) (object, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

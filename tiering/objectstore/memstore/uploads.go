@@ -159,7 +159,7 @@ func (u *upload) Complete(ctx context.Context, list []objectstore.Part, opts obj
 		return objectstore.Info{}, err
 	}
 	want, err := objectstore.WantParts(list)
-	if err != nil { // nobody knows what was put
+	if err != nil { // no checksums to compare
 		return info, nil
 	}
 	return objectstore.Confirm(ctx, u.s, "complete", want, info)

@@ -15,7 +15,7 @@ import (
 	"time"
 )
 
-// Gateway is a real S3 server, versitygw or MinIO, as a process of its own over a folder. Its keys are for tests.
+// Gateway is a real S3 server, versitygw or MinIO, running as a subprocess with test credentials.
 type Gateway struct {
 	URL            string // http://127.0.0.1:port
 	Access, Secret string
@@ -25,7 +25,7 @@ type Gateway struct {
 	process        *os.Process
 }
 
-// program finds a server for tests: the variable names it, else it lies in .tools of the repository. Without one a test is skipped.
+// program locates a server through the environment variable or the repository's .tools directory.
 func program(t testing.TB, name, variable string) (path string, found bool) {
 	t.Helper()
 	if path = os.Getenv(variable); path == "" {
@@ -42,14 +42,13 @@ func program(t testing.TB, name, variable string) (path string, found bool) {
 	return path, err == nil
 }
 
-// StartGateway starts a server that ends with the test. The folder must be on a file system with extended attributes, as the
-// temporary one of Linux is.
+// StartGateway starts a server for the duration of the test. The temporary directory must support extended attributes.
 func StartGateway(t testing.TB) *Gateway {
 	t.Helper()
 	path, found := program(t, "versitygw", "MALACHI_TEST_VERSITYGW")
 	if !found {
 		text := fmt.Sprintf("no S3 server at %s: `make .tools/versitygw` installs it (about two minutes), or MALACHI_TEST_VERSITYGW names one", path)
-		if os.Getenv("CI") == "true" && !testing.Short() { // there all tests are wanted
+		if os.Getenv("CI") == "true" && !testing.Short() { // CI must not skip these tests
 			t.Fatal(text)
 		}
 		t.Skip(text)
@@ -61,7 +60,7 @@ func StartGateway(t testing.TB) *Gateway {
 	})
 }
 
-// StartMinIO is StartGateway with MinIO. Its objects lie in a format of its own: Damage does not work.
+// StartMinIO is StartGateway with MinIO, whose on-disk format does not support Damage.
 func StartMinIO(t testing.TB) *Gateway {
 	t.Helper()
 	path, found := program(t, "minio", "MALACHI_TEST_MINIO")
@@ -78,7 +77,7 @@ func StartMinIO(t testing.TB) *Gateway {
 func started(t testing.TB, command func(g *Gateway, addr string) *exec.Cmd) *Gateway {
 	t.Helper()
 	g := &Gateway{Access: "malachi-test", Secret: "not-a-secret-of-anyone", Region: "us-east-1", dir: t.TempDir()}
-	for range 3 { // another process may take the port between our look and the server's
+	for range 3 { // another process may take the port before the server binds it
 		if g.start(t, command) {
 			return g
 		}
@@ -98,7 +97,7 @@ func (g *Gateway) start(t testing.TB, command func(g *Gateway, addr string) *exe
 	ok(t, cmd.Start())
 	ended := make(chan struct{})
 	go func() { _ = cmd.Wait(); close(ended) }()
-	stop := func() { // it would wait for idle connections, and its folder is thrown away
+	stop := func() { // a graceful stop would wait for idle connections
 		_ = cmd.Process.Kill()
 		<-ended
 	}
@@ -120,7 +119,7 @@ func (g *Gateway) answers(t testing.TB, ended <-chan struct{}) bool {
 		ok(t, err)
 		if resp, err := http.DefaultClient.Do(req); err == nil {
 			_ = resp.Body.Close()
-			if resp.StatusCode != http.StatusServiceUnavailable { // it starts
+			if resp.StatusCode != http.StatusServiceUnavailable { // 503 means still starting
 				return true
 			}
 		}
@@ -161,7 +160,7 @@ func (g *Gateway) Environment(t *testing.T) {
 	t.Setenv("AWS_SECRET_ACCESS_KEY", g.Secret)
 }
 
-// Damage changes one byte of a stored object behind the server's back.
+// Damage changes one byte of a stored object directly on disk.
 func (g *Gateway) Damage(t testing.TB, bucket, key string, off int64) {
 	t.Helper()
 	f, err := os.OpenFile(filepath.Join(g.dir, bucket, key), os.O_RDWR, 0)

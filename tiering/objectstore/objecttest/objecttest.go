@@ -1,6 +1,4 @@
-// Package objecttest is the acceptance suite of objectstore.Bucket: what every driver must do with a store that behaves. What
-// drivers make of stores that do not is tested with memstore's fault menu, and on the wire with Proxy between a driver and a real
-// server (Gateway).
+// Package objecttest is the conformance suite for objectstore.Bucket drivers. Misbehaving stores are tested with memstore's faults, and with a Proxy between a driver and a real server (Gateway).
 package objecttest
 
 import (
@@ -21,13 +19,13 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// Driver is what the suite is told about a driver.
+// Driver describes the driver under test.
 type Driver struct {
 	// Open returns an empty bucket for the exclusive use of one test, and one like it that does not exist.
 	Open func(t *testing.T) (there, missing objectstore.Bucket)
 	// Small leaves out the object of more than MaxPut bytes: for stores in memory, and where another run of the suite has it.
 	Small bool
-	// NoUploadLists: the store tells unfinished uploads of a whole key only, and removes old ones by itself, as MinIO does.
+	// NoUploadLists is set if the store lists incomplete uploads only by exact key and expires them automatically, as MinIO does.
 	NoUploadLists bool
 }
 
@@ -130,7 +128,7 @@ func is(t testing.TB, what string, err, want error) {
 	}
 }
 
-// Bytes are n bytes that no compressor and no shifted copy equals, the same for the same n.
+// Bytes returns n deterministic, incompressible, non-repeating bytes.
 func Bytes(n int) []byte {
 	b := make([]byte, n)
 	_, _ = rand.NewChaCha8([32]byte{byte(n), byte(n >> 8), byte(n >> 16)}).Read(b) // never fails
@@ -270,7 +268,7 @@ func testIfAbsentRace(t *testing.T, b objectstore.Bucket) {
 			wg.Go(func() {
 				for {
 					_, errs[i] = b.Put(within(t), key, objectstore.ContentOf([]byte(fmt.Sprint(i))), create)
-					if var409(errs[i]) || errors.Is(errs[i], objectstore.ErrUnavailable) { // "another one is being carried out", or an idle connection that ended: ask again
+					if var409(errs[i]) || errors.Is(errs[i], objectstore.ErrUnavailable) { // retry after a conflicting request or a closed idle connection
 						continue
 					}
 					return
@@ -301,7 +299,7 @@ func var409(err error) bool {
 	return errors.As(err, &e) && e.Status == 409
 }
 
-// testPutLies: what does not have the promised checksum or size is not stored.
+// testPutLies checks that content with a wrong checksum or size is not stored.
 func testPutLies(t *testing.T, b objectstore.Bucket) {
 	c := objectstore.ContentOf(Bytes(100_000))
 	c.CRC32C ^= 1
@@ -394,7 +392,7 @@ func testCancelledBody(t *testing.T, b objectstore.Bucket) {
 	ok(t, rc.Close())
 }
 
-// testNoBucket: a bucket that is not there says nothing about objects.
+// testNoBucket checks that a missing bucket is not reported as a missing object.
 func testNoBucket(t *testing.T, b objectstore.Bucket) {
 	_, err := b.Put(within(t), "o", objectstore.ContentOf([]byte("x")), objectstore.PutOptions{})
 	is(t, "put", err, objectstore.ErrNoBucket)
@@ -456,7 +454,7 @@ func testListPages(t *testing.T, b objectstore.Bucket) {
 	}
 }
 
-// testListOrder: keys are ordered by bytes, not by folders.
+// testListOrder checks that keys are in byte order, not directory order.
 func testListOrder(t *testing.T, b objectstore.Bucket) {
 	want := []string{"A", "a-b/x", "a.b", "a/b/c", "a/b1", "a0", "a=", "aa"}
 	for _, key := range want {

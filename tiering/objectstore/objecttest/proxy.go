@@ -16,8 +16,7 @@ import (
 	"testing"
 )
 
-// Proxy stands between a driver and a real server and spoils what goes through, on the wire: what a driver makes of it is tested
-// with its own HTTP client, signatures and parsers.
+// Proxy injects faults between a driver and a real server, which exercises the driver's HTTP client, signing and parsing.
 type Proxy struct {
 	URL    string
 	target *url.URL
@@ -25,25 +24,25 @@ type Proxy struct {
 	faults []*Spoil
 }
 
-// Spoil is one way to spoil requests. Exactly one of the functions is set.
+// Spoil describes how to alter matching requests. Set exactly one of Answer, Request and Reply.
 type Spoil struct {
 	// Match picks the requests; nil is all. Times is how many, 0 is all.
 	Match func(r *http.Request) bool
 	Times int
-	// Answer replaces the server: the request does not arrive.
+	// Answer responds in place of the server.
 	Answer func(w http.ResponseWriter, r *http.Request)
-	// Request changes what arrives.
+	// Request modifies the request before it is forwarded.
 	Request func(r *http.Request)
-	// Reply is called with the server's answer instead of passing it on.
+	// Reply replaces the server's response.
 	Reply Reply
 
 	met int
 }
 
-// Reply is given the server's answer and writes another. It does not close the answer's body.
+// Reply writes a response based on the server's. It must not close resp.Body.
 type Reply func(w http.ResponseWriter, r *http.Request, resp *http.Response)
 
-// StartProxy starts a proxy before a server. It ends with the test.
+// StartProxy starts a proxy to target for the duration of the test.
 func StartProxy(t testing.TB, target string) *Proxy {
 	t.Helper()
 	u, err := url.Parse(target)
@@ -63,7 +62,7 @@ func (p *Proxy) Add(s Spoil) {
 	p.faults = append(p.faults, &s)
 }
 
-// Heal removes all faults and tells how many requests they met.
+// Heal removes all faults and returns how many requests they affected.
 func (p *Proxy) Heal() (met int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -121,7 +120,7 @@ func Method(method, with string) func(*http.Request) bool {
 	}
 }
 
-// S3Error answers as S3 does.
+// S3Error responds with an S3 error document.
 func S3Error(status int, code string) func(http.ResponseWriter, *http.Request) {
 	return func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body) // so that the client is not cut off while it sends
@@ -134,7 +133,7 @@ func S3Error(status int, code string) func(http.ResponseWriter, *http.Request) {
 	}
 }
 
-// Page answers as a load balancer does.
+// Page responds with a load balancer's error page.
 func Page(status int) func(http.ResponseWriter, *http.Request) {
 	return func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
@@ -147,7 +146,7 @@ func Page(status int) func(http.ResponseWriter, *http.Request) {
 // Cut breaks the connection, after the server did its work if it is a Reply.
 func Cut(http.ResponseWriter, *http.Request, *http.Response) { panic(http.ErrAbortHandler) }
 
-// Body sends the headers and what spoil makes of the body, then ends (hang: never, until the client leaves).
+// Body sends the headers and the modified body, then aborts or, if hang is set, stalls until the client disconnects.
 func Body(spoil func([]byte) []byte, hang bool) Reply {
 	return func(w http.ResponseWriter, r *http.Request, resp *http.Response) {
 		data, err := io.ReadAll(resp.Body)
@@ -167,7 +166,7 @@ func Body(spoil func([]byte) []byte, hang bool) Reply {
 	}
 }
 
-// Whole is Body for one that is not shorter: it ends well.
+// Whole is like Body for a body of unchanged length, and ends the response normally.
 func Whole(spoil func([]byte) []byte) Reply {
 	return func(w http.ResponseWriter, _ *http.Request, resp *http.Response) {
 		data, err := io.ReadAll(resp.Body)
@@ -203,7 +202,7 @@ func FlipRequest(r *http.Request) {
 	r.Body = io.NopCloser(bytes.NewReader(Flip(data)))
 }
 
-// Refused is an address at which nobody listens.
+// Refused returns an address that refuses connections.
 func Refused(t testing.TB) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")

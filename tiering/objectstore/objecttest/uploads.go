@@ -29,7 +29,7 @@ func begin(t testing.TB, b objectstore.Bucket, key string, data []byte) (objects
 	return up, parts
 }
 
-// known is a part with its checksum, which the store may not tell.
+// known adds a part's checksum, which the store may not report.
 func known(p objectstore.Part, data []byte) objectstore.Part {
 	p.Sum = objectstore.FullSum(objectstore.ContentOf(data).CRC32C)
 	return p
@@ -56,7 +56,7 @@ func testUpload(t *testing.T, b objectstore.Bucket) {
 	ok(t, err)
 	ok(t, objectstore.ReadBack(within(t), b, "u/big", want))
 	equal(t, "range over a seam", get(t, b, "u/big", objectstore.Range{Offset: partSize - 10, Length: 20}), data[partSize-10:partSize+10])
-	// The upload is no more. A second completion may find that, or a store that remembers may say yes again; the object stays.
+	// A second completion may fail or succeed, depending on the store. The object must remain.
 	if _, err := up.Complete(within(t), parts, objectstore.PutOptions{}); err != nil {
 		is(t, "second complete", err, objectstore.ErrNoUpload)
 	}
@@ -66,7 +66,7 @@ func testUpload(t *testing.T, b objectstore.Bucket) {
 	equal(t, "after abort", get(t, b, "u/big", objectstore.Whole), data)
 }
 
-// testUploadResume: another handle, as of another process, finds the parts and goes on.
+// testUploadResume checks that a new handle finds the parts and can continue.
 func testUploadResume(t *testing.T, b objectstore.Bucket) {
 	data := Bytes(2*partSize + 7)
 	first, _ := begin(t, b, "u", data[:partSize])
@@ -141,7 +141,7 @@ func testUploadWrongParts(t *testing.T, b objectstore.Bucket) {
 	is(t, "small part that is not the last", err, objectstore.ErrInvalid)
 	absent(t, b, "tiny")
 
-	_, err = up.Complete(within(t), parts, objectstore.PutOptions{}) // the upload goes on after all that
+	_, err = up.Complete(within(t), parts, objectstore.PutOptions{}) // the upload is still usable
 	ok(t, err)
 	equal(t, "get", get(t, b, "u", objectstore.Whole), data)
 }
@@ -227,7 +227,7 @@ func testListUploads(t *testing.T, b objectstore.Bucket) {
 	}
 	twin, err := b.StartUpload(within(t), "u1/3", objectstore.PutOptions{})
 	ok(t, err)
-	page, err := b.ListUploads(within(t), "u1/", "", 2) // 1, 3 and half of what is of 3: it is told with the next page
+	page, err := b.ListUploads(within(t), "u1/", "", 2) // the page must not split key 3's uploads
 	ok(t, err)
 	if len(page.Uploads) != 1 || !page.More {
 		t.Errorf("page that ends inside a key: %+v", page)
@@ -244,8 +244,7 @@ func testListUploads(t *testing.T, b objectstore.Bucket) {
 	noUploads(t, b)
 }
 
-// virtual is a content that takes no memory in proportion to its size: a pattern again and again, of a length that no part's is
-// a multiple of.
+// virtual generates content from a repeating pattern whose length divides no part size.
 type virtual struct{ size int64 }
 
 var pattern = Bytes(1<<20 + 7)

@@ -16,7 +16,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/retry"
 )
 
-// Wire is what RunWire is told about a driver that speaks HTTP.
+// Wire describes an HTTP driver for RunWire.
 type Wire struct {
 	// Open returns a bucket at a URL, which may be a proxy's, with the gateway's credentials or, if wrong is set, with others.
 	Open func(t *testing.T, g *Gateway, url, bucket string, wrong bool) objectstore.Bucket
@@ -32,7 +32,7 @@ type wire struct {
 	direct objectstore.Bucket
 }
 
-// RunWire tests what a driver makes of a store, or of something before it, that misbehaves on the wire.
+// RunWire tests a driver against a misbehaving store or proxy.
 func RunWire(t *testing.T, d Wire) {
 	g := StartGateway(t)
 	for _, c := range []struct {
@@ -74,11 +74,11 @@ func (w wire) read(b objectstore.Bucket, key string, r objectstore.Range) ([]byt
 		return nil, err
 	}
 	got, err := io.ReadAll(rc)
-	_ = rc.Close() // what the body had to say it has said
+	_ = rc.Close() // the read has reported any error
 	return got, err
 }
 
-// calls are those that answer with one error.
+// calls returns the operations that yield a single error.
 func (w wire) calls() map[string]func() error {
 	up, err := w.direct.StartUpload(within(w), "u", objectstore.PutOptions{})
 	ok(w, err)
@@ -130,7 +130,7 @@ func wireRefusals(w wire) {
 		for op, call := range calls {
 			err := call()
 			want := c.want
-			if op == "head" { // an answer without words
+			if op == "head" { // no response body
 				switch c.status {
 				case 503, 501:
 					want = nil
@@ -155,7 +155,7 @@ func wireRefusals(w wire) {
 	absent(w, w.direct, "new")
 }
 
-// wireNotTheStore: what stands before a store says "404" of something else.
+// wireNotTheStore checks that a proxy's 404 is not treated as a missing object.
 func wireNotTheStore(w wire) {
 	put(w, w.direct, "o", Bytes(1000))
 	for _, status := range []int{404, 502, 503, 301} {
@@ -249,7 +249,7 @@ func wireWrongBody(w wire) {
 	w.healed(2)
 }
 
-// wireWrongRequest: bytes that were damaged on the way are refused by the store, and sent again.
+// wireWrongRequest checks that data corrupted in transit is rejected and resent.
 func wireWrongRequest(w wire) {
 	data := objectstore.ContentOf(Bytes(50_000))
 	w.p.Add(Spoil{Match: Method(http.MethodPut, ""), Request: FlipRequest})
@@ -307,7 +307,7 @@ func wireDeleteLies(w wire) {
 	w.healed(1)
 }
 
-// wireCompleteFails: S3 answers 200 and then, in the body, that it failed.
+// wireCompleteFails covers a 200 response with an error in its body.
 func wireCompleteFails(w wire) {
 	up, parts := begin(w, w.b, "u", Bytes(1000))
 	for code, want := range map[string]error{"InternalError": objectstore.ErrUnavailable, "SlowDown": objectstore.ErrThrottled} {
@@ -321,7 +321,7 @@ func wireCompleteFails(w wire) {
 	ok(w, err)
 }
 
-// wireEndless: an answer that does not end takes no more memory than a bound.
+// wireEndless checks that an endless response uses bounded memory.
 func wireEndless(w wire) {
 	put(w, w.direct, "o", nil)
 	var sent atomic.Int64
@@ -344,7 +344,7 @@ func wireEndless(w wire) {
 	}
 }
 
-// wireEmptyPages: a store may answer with a page on which there is nothing, and say that there is more.
+// wireEmptyPages covers empty pages that are marked as truncated.
 func wireEmptyPages(w wire) {
 	put(w, w.direct, "a", nil)
 	put(w, w.direct, "b", nil)
