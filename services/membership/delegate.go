@@ -95,7 +95,7 @@ func (d *delegate) NotifyJoin(n *memberlist.Node) {
 	d.nodes[n.Name] = p
 	m.recordAddresses(p)
 	if n.Name != d.name {
-		m.unread = "" // the keys evidently match now
+		m.keyMismatch = "" // the keys evidently match now
 	}
 	m.notifyChanged()
 	d.mu.Unlock()

@@ -148,7 +148,7 @@ type Membership struct {
 	opened time.Time
 
 	logLimiter logLimiter
-	poke       chan struct{} // signals Run
+	wakeup     chan struct{} // signals Run
 
 	mu          sync.Mutex
 	meta        Meta
@@ -157,13 +157,13 @@ type Membership struct {
 	nodes       map[string]*node
 	addressBook map[storage.BrokerID]*entry
 	dirty       bool // the book is to be written
-	// unread is the last peer whose gossip could not be decrypted.
-	unread   string
-	unreadAt time.Time
-	changed  chan struct{}
+	// keyMismatch is the last peer whose gossip could not be decrypted.
+	keyMismatch   string
+	keyMismatchAt time.Time
+	changed       chan struct{}
 
-	ending sync.Mutex // serializes Leave and Shutdown, as memberlist requires
-	closed bool
+	closeMu sync.Mutex // serializes Leave and Shutdown, as memberlist requires
+	closed  bool
 }
 
 // Open starts listening for gossip. Errors: storage.ErrInvalid (bad settings), storage.ErrTooLarge (oversized Meta), or network errors such as syscall.EADDRINUSE.
@@ -178,7 +178,7 @@ func Open(ctx context.Context, cfg Config, meta Meta, deps Deps) (*Membership, e
 		deps.Logger = slog.New(slog.DiscardHandler)
 	}
 	m := &Membership{
-		cfg: cfg, deps: deps, log: deps.Logger, meta: meta, opened: time.Now(), poke: make(chan struct{}, 1),
+		cfg: cfg, deps: deps, log: deps.Logger, meta: meta, opened: time.Now(), wakeup: make(chan struct{}, 1),
 		nodes: map[string]*node{}, addressBook: map[storage.BrokerID]*entry{}, changed: make(chan struct{}),
 	}
 	var nonce [4]byte
@@ -300,7 +300,7 @@ func (m *Membership) notifyChanged() {
 
 func (m *Membership) wake() {
 	select {
-	case m.poke <- struct{}{}:
+	case m.wakeup <- struct{}{}:
 	default:
 	}
 }

@@ -131,7 +131,7 @@ func (p *Presence) Run(ctx context.Context) error {
 	}
 }
 
-// updateIsolation starts tracking missing brokers and updates the Isolated flag. It returns the current time.
+// updateIsolation starts tracking missing brokers and updates the result of Blind. It returns the current time.
 func (p *Presence) updateIsolation() time.Time {
 	all, seen := p.deps.Registered(), 0
 	now := time.Now()

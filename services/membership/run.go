@@ -50,7 +50,7 @@ func (m *Membership) Run(ctx context.Context) error {
 			return m.leave()
 		case <-tick.C:
 			round = true
-		case <-m.poke:
+		case <-m.wakeup:
 			round = false
 		}
 	}
@@ -172,8 +172,8 @@ func (m *Membership) sendMeta() {
 
 // leave announces this broker's departure and closes.
 func (m *Membership) leave() error {
-	m.ending.Lock()
-	defer m.ending.Unlock()
+	m.closeMu.Lock()
+	defer m.closeMu.Unlock()
 	if m.closed {
 		return nil
 	}
@@ -186,8 +186,8 @@ func (m *Membership) leave() error {
 
 // Close stops gossip without announcing it. It is idempotent, and unnecessary after Run.
 func (m *Membership) Close() error {
-	m.ending.Lock()
-	defer m.ending.Unlock()
+	m.closeMu.Lock()
+	defer m.closeMu.Unlock()
 	if m.closed {
 		return nil
 	}
@@ -247,7 +247,7 @@ func isKeyMismatch(text string) bool {
 func (m *Membership) recordKeyMismatch(at string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.unread, m.unreadAt = at, time.Now()
+	m.keyMismatch, m.keyMismatchAt = at, time.Now()
 }
 
 // KeyMismatch returns the address of a peer whose gossip cannot be decrypted, if this broker has no peers at all, which suggests that its own keys are wrong. Otherwise it returns "".
@@ -257,10 +257,10 @@ func (m *Membership) KeyMismatch() string {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.unread == "" || time.Since(m.unreadAt) > 2*maxRejoinDelay { // a persistent mismatch would have recurred by now
+	if m.keyMismatch == "" || time.Since(m.keyMismatchAt) > 2*maxRejoinDelay { // a persistent mismatch would have recurred by now
 		return ""
 	}
-	return m.unread
+	return m.keyMismatch
 }
 
 func (m *Membership) logKeyMismatch(at string) {

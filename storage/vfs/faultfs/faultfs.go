@@ -238,8 +238,8 @@ func (f *FS) TakeTrace() []string {
 	return out
 }
 
-// begin numbers an operation and returns its fault, if any.
-func (f *FS) begin(op *Op) *Fault {
+// beginOp numbers an operation and returns its fault, if any.
+func (f *FS) beginOp(op *Op) *Fault {
 	f.mu.Lock()
 	var planned *Fault
 	switch {
@@ -271,8 +271,8 @@ func (f *FS) begin(op *Op) *Fault {
 	return planned
 }
 
-// end writes the trace.
-func (f *FS) end(op Op, err error) {
+// traceOp writes the trace.
+func (f *FS) traceOp(op Op, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if !f.tracing[op.Kind.Reads()] {
@@ -280,13 +280,13 @@ func (f *FS) end(op Op, err error) {
 	}
 	line := op.String()
 	if err != nil {
-		line += " : " + cause(err)
+		line += " : " + causeText(err)
 	}
 	f.trace = append(f.trace, line)
 }
 
-// cause is the text of an error without the operation and name that are on the line already.
-func cause(err error) string {
+// causeText is the text of an error without the operation and name that are on the line already.
+func causeText(err error) string {
 	var p *fs.PathError
 	if errors.As(err, &p) {
 		return p.Err.Error()
@@ -294,15 +294,15 @@ func cause(err error) string {
 	return err.Error()
 }
 
-// run runs one operation. call performs it, and part, if not nil, implements the Half and Drop effects.
-func (f *FS) run(op Op, call func() error, part func(Effect) error) error {
-	fault := f.begin(&op)
-	err := f.carryOut(op, fault, call, part)
-	f.end(op, err)
+// runOp runs one operation. call performs it, and part, if not nil, implements the Half and Drop effects.
+func (f *FS) runOp(op Op, call func() error, part func(Effect) error) error {
+	fault := f.beginOp(&op)
+	err := f.applyFault(op, fault, call, part)
+	f.traceOp(op, err)
 	return err
 }
 
-func (f *FS) carryOut(op Op, fault *Fault, call func() error, part func(Effect) error) error {
+func (f *FS) applyFault(op Op, fault *Fault, call func() error, part func(Effect) error) error {
 	if fault == nil {
 		return call()
 	}

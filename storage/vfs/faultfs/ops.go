@@ -17,28 +17,28 @@ type (
 	}
 )
 
-// wrap returns h as a file of f.
-func (f *FS) wrap(h vfs.File, name string, direct bool) *file {
+// wrapFile returns h as a file of f.
+func (f *FS) wrapFile(h vfs.File, name string, direct bool) *file {
 	return &file{fs: f, inner: h, name: name, direct: direct}
 }
 
-// opened runs an operation that returns a file, and closes the file if the operation is made to fail.
-func (f *FS) opened(op Op, call func() (vfs.File, bool, error)) (vfs.File, bool, error) {
+// runOpen runs an operation that returns a file, and closes the file if the operation is made to fail.
+func (f *FS) runOpen(op Op, call func() (vfs.File, bool, error)) (vfs.File, bool, error) {
 	var h vfs.File
 	var direct bool
-	err := f.run(op, func() (err error) { h, direct, err = call(); return err }, nil)
+	err := f.runOp(op, func() (err error) { h, direct, err = call(); return err }, nil)
 	if err != nil {
 		if h != nil {
 			err = errors.Join(err, h.Close())
 		}
 		return nil, false, err
 	}
-	return f.wrap(h, op.Name, direct), direct, nil
+	return f.wrapFile(h, op.Name, direct), direct, nil
 }
 
 // Create implements vfs.FS.
 func (f *FS) Create(name string) (vfs.File, error) {
-	h, _, err := f.opened(Op{Kind: Create, Name: name}, func() (vfs.File, bool, error) {
+	h, _, err := f.runOpen(Op{Kind: Create, Name: name}, func() (vfs.File, bool, error) {
 		if err := f.mayCreate(Create, name); err != nil {
 			return nil, false, err
 		}
@@ -61,7 +61,7 @@ func (f *FS) mayCreate(kind Kind, name string) error {
 
 // Open implements vfs.FS.
 func (f *FS) Open(name string) (vfs.File, error) {
-	h, _, err := f.opened(Op{Kind: Open, Name: name}, func() (vfs.File, bool, error) {
+	h, _, err := f.runOpen(Op{Kind: Open, Name: name}, func() (vfs.File, bool, error) {
 		h, err := f.inner.Open(name)
 		return h, false, err
 	})
@@ -70,7 +70,7 @@ func (f *FS) Open(name string) (vfs.File, error) {
 
 // OpenWrite implements vfs.FS.
 func (f *FS) OpenWrite(name string) (vfs.File, error) {
-	h, _, err := f.opened(Op{Kind: OpenWrite, Name: name}, func() (vfs.File, bool, error) {
+	h, _, err := f.runOpen(Op{Kind: OpenWrite, Name: name}, func() (vfs.File, bool, error) {
 		h, err := f.inner.OpenWrite(name)
 		return h, false, err
 	})
@@ -79,12 +79,12 @@ func (f *FS) OpenWrite(name string) (vfs.File, error) {
 
 // OpenDirect implements vfs.FS.
 func (f *FS) OpenDirect(name string) (vfs.File, bool, error) {
-	return f.opened(Op{Kind: OpenDirect, Name: name}, func() (vfs.File, bool, error) { return f.inner.OpenDirect(name) })
+	return f.runOpen(Op{Kind: OpenDirect, Name: name}, func() (vfs.File, bool, error) { return f.inner.OpenDirect(name) })
 }
 
 // Rename implements vfs.FS.
 func (f *FS) Rename(oldName, newName string) error {
-	return f.run(Op{Kind: Rename, Name: oldName, To: newName}, func() error {
+	return f.runOp(Op{Kind: Rename, Name: oldName, To: newName}, func() error {
 		err := f.inner.Rename(oldName, newName)
 		if err == nil {
 			f.moveReserved(oldName, newName)
@@ -107,7 +107,7 @@ func (f *FS) moveReserved(from, to string) {
 
 // Remove implements vfs.FS.
 func (f *FS) Remove(name string) error {
-	return f.run(Op{Kind: Remove, Name: name}, func() error {
+	return f.runOp(Op{Kind: Remove, Name: name}, func() error {
 		err := f.inner.Remove(name)
 		if err == nil {
 			f.moveReserved(name, "")
@@ -118,7 +118,7 @@ func (f *FS) Remove(name string) error {
 
 // MkdirAll implements vfs.FS. It is one operation, however many directories it makes.
 func (f *FS) MkdirAll(name string) error {
-	return f.run(Op{Kind: Mkdir, Name: name}, func() error {
+	return f.runOp(Op{Kind: Mkdir, Name: name}, func() error {
 		if err := f.mayCreate(Mkdir, name); err != nil {
 			return err
 		}
@@ -128,19 +128,19 @@ func (f *FS) MkdirAll(name string) error {
 
 // List implements vfs.FS.
 func (f *FS) List(name string) (list []vfs.DirEntry, err error) {
-	err = f.run(Op{Kind: List, Name: name}, func() (err error) { list, err = f.inner.List(name); return err }, nil)
+	err = f.runOp(Op{Kind: List, Name: name}, func() (err error) { list, err = f.inner.List(name); return err }, nil)
 	return list, err
 }
 
 // Stat implements vfs.FS.
 func (f *FS) Stat(name string) (e vfs.DirEntry, err error) {
-	err = f.run(Op{Kind: Stat, Name: name}, func() (err error) { e, err = f.inner.Stat(name); return err }, nil)
+	err = f.runOp(Op{Kind: Stat, Name: name}, func() (err error) { e, err = f.inner.Stat(name); return err }, nil)
 	return e, err
 }
 
 // SyncDir implements vfs.FS.
 func (f *FS) SyncDir(name string) error {
-	return f.run(Op{Kind: SyncDir, Name: name}, func() error { return f.inner.SyncDir(name) }, func(e Effect) error {
+	return f.runOp(Op{Kind: SyncDir, Name: name}, func() error { return f.inner.SyncDir(name) }, func(e Effect) error {
 		if d, ok := f.inner.(dropFS); ok && e == Drop {
 			return d.DropDir(name)
 		}
@@ -150,7 +150,7 @@ func (f *FS) SyncDir(name string) error {
 
 // SyncFS implements vfs.FS.
 func (f *FS) SyncFS(name string) error {
-	return f.run(Op{Kind: SyncFS, Name: name}, func() error { return f.inner.SyncFS(name) }, func(e Effect) error {
+	return f.runOp(Op{Kind: SyncFS, Name: name}, func() error { return f.inner.SyncFS(name) }, func(e Effect) error {
 		if d, ok := f.inner.(dropFS); ok && e == Drop {
 			d.DropAll()
 		}
@@ -161,7 +161,7 @@ func (f *FS) SyncFS(name string) error {
 // Lock implements vfs.FS.
 func (f *FS) Lock(name string) (io.Closer, error) {
 	var l io.Closer
-	err := f.run(Op{Kind: Lock, Name: name}, func() (err error) {
+	err := f.runOp(Op{Kind: Lock, Name: name}, func() (err error) {
 		if err := f.mayCreate(Lock, name); err != nil {
 			return err
 		}
@@ -179,7 +179,7 @@ func (f *FS) Lock(name string) (io.Closer, error) {
 
 // Space implements vfs.FS. Free space is at most what NoSpaceAfter left.
 func (f *FS) Space(name string) (free, total uint64, err error) {
-	err = f.run(Op{Kind: Space, Name: name}, func() (err error) { free, total, err = f.inner.Space(name); return err }, nil)
+	err = f.runOp(Op{Kind: Space, Name: name}, func() (err error) { free, total, err = f.inner.Space(name); return err }, nil)
 	if err != nil {
 		return 0, 0, err
 	}
@@ -205,7 +205,7 @@ var _ vfs.File = (*file)(nil)
 func (h *file) ReadAt(p []byte, off int64) (n int, err error) {
 	// io.EOF is not a failure, so it is kept out of the trace.
 	var end error
-	err = h.fs.run(Op{Kind: Read, Name: h.name, Off: off, Len: int64(len(p)), Direct: h.direct}, func() (err error) {
+	err = h.fs.runOp(Op{Kind: Read, Name: h.name, Off: off, Len: int64(len(p)), Direct: h.direct}, func() (err error) {
 		n, err = h.inner.ReadAt(p, off)
 		if err == io.EOF {
 			end, err = err, nil
@@ -220,8 +220,8 @@ func (h *file) ReadAt(p []byte, off int64) (n int, err error) {
 
 // WriteAt implements vfs.File.
 func (h *file) WriteAt(p []byte, off int64) (n int, err error) {
-	err = h.fs.run(Op{Kind: Write, Name: h.name, Off: off, Len: int64(len(p)), Direct: h.direct}, func() (err error) {
-		if err := h.grow(off, int64(len(p))); err != nil {
+	err = h.fs.runOp(Op{Kind: Write, Name: h.name, Off: off, Len: int64(len(p)), Direct: h.direct}, func() (err error) {
+		if err := h.chargeGrowth(off, int64(len(p))); err != nil {
 			return err
 		}
 		n, err = h.inner.WriteAt(p, off)
@@ -230,7 +230,7 @@ func (h *file) WriteAt(p []byte, off int64) (n int, err error) {
 		if e != Half {
 			return nil
 		}
-		return h.tear(p, off)
+		return h.writeTorn(p, off)
 	})
 	if err != nil && n == len(p) { // carried out, and reported as failed
 		n = 0
@@ -238,8 +238,8 @@ func (h *file) WriteAt(p []byte, off int64) (n int, err error) {
 	return n, err
 }
 
-// grow charges what a write adds beyond size and reservation.
-func (h *file) grow(off, n int64) error {
+// chargeGrowth charges what a write adds beyond size and reservation.
+func (h *file) chargeGrowth(off, n int64) error {
 	size, err := h.inner.Size()
 	if err != nil {
 		return err
@@ -256,9 +256,9 @@ func (h *file) grow(off, n int64) error {
 	return nil
 }
 
-// tear writes the first half of the sectors that p touches. A direct file gets whole blocks, in which the other sectors stay as
+// writeTorn writes the first half of the sectors that p touches. A direct file gets whole blocks, in which the other sectors stay as
 // they were.
-func (h *file) tear(p []byte, off int64) error {
+func (h *file) writeTorn(p []byte, off int64) error {
 	first := off / vfs.SectorSize
 	sectors := (off+int64(len(p))+vfs.SectorSize-1)/vfs.SectorSize - first
 	end := (first + sectors/2) * vfs.SectorSize // in the file
@@ -281,7 +281,7 @@ func (h *file) tear(p []byte, off int64) error {
 
 // Sync implements vfs.File.
 func (h *file) Sync() error {
-	return h.fs.run(Op{Kind: Sync, Name: h.name}, h.inner.Sync, func(e Effect) error {
+	return h.fs.runOp(Op{Kind: Sync, Name: h.name}, h.inner.Sync, func(e Effect) error {
 		if d, ok := h.inner.(dropFile); ok && e == Drop {
 			d.DropUnsynced()
 		}
@@ -291,13 +291,13 @@ func (h *file) Sync() error {
 
 // Size implements vfs.File.
 func (h *file) Size() (n int64, err error) {
-	err = h.fs.run(Op{Kind: Size, Name: h.name}, func() (err error) { n, err = h.inner.Size(); return err }, nil)
+	err = h.fs.runOp(Op{Kind: Size, Name: h.name}, func() (err error) { n, err = h.inner.Size(); return err }, nil)
 	return n, err
 }
 
 // Truncate implements vfs.File. Growth by Truncate is a hole and takes no space.
 func (h *file) Truncate(size int64) error {
-	return h.fs.run(Op{Kind: Truncate, Name: h.name, Len: size}, func() error {
+	return h.fs.runOp(Op{Kind: Truncate, Name: h.name, Len: size}, func() error {
 		err := h.inner.Truncate(size)
 		if err == nil {
 			h.fs.mu.Lock()
@@ -312,7 +312,7 @@ func (h *file) Truncate(size int64) error {
 
 // Allocate implements vfs.File.
 func (h *file) Allocate(off, n int64) error {
-	return h.fs.run(Op{Kind: Allocate, Name: h.name, Off: off, Len: n}, func() error {
+	return h.fs.runOp(Op{Kind: Allocate, Name: h.name, Off: off, Len: n}, func() error {
 		if err := h.reserve(off, n); err != nil {
 			return &fs.PathError{Op: string(Allocate), Path: h.name, Err: err}
 		}
@@ -360,11 +360,11 @@ func (h *file) DropUnsynced() {
 // Close implements vfs.File. The file is closed also when a rule makes Close fail.
 func (h *file) Close() error {
 	op := Op{Kind: Close, Name: h.name}
-	fault := h.fs.begin(&op)
+	fault := h.fs.beginOp(&op)
 	err := h.inner.Close()
 	if fault != nil {
 		err = &fs.PathError{Op: string(Close), Path: h.name, Err: errors.Join(fault.err(), err)}
 	}
-	h.fs.end(op, err)
+	h.fs.traceOp(op, err)
 	return err
 }

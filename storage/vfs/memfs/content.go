@@ -39,8 +39,8 @@ func (c *content) page(i int64) *page {
 	return nil
 }
 
-// slots makes pages[i] assignable.
-func (c *content) slots(i int64) {
+// ensureSlot makes pages[i] assignable.
+func (c *content) ensureSlot(i int64) {
 	n := max(int64(len(c.pages)), i+1)
 	if !c.ownSlice {
 		own := make([]*page, n, n+n/4)
@@ -53,9 +53,9 @@ func (c *content) slots(i int64) {
 	}
 }
 
-// writable returns page i for changing.
-func (c *content) writable(i int64) *page {
-	c.slots(i)
+// writablePage returns page i for changing.
+func (c *content) writablePage(i int64) *page {
+	c.ensureSlot(i)
 	p := c.pages[i]
 	if p != nil && c.owner != nil && p.owner == c.owner {
 		return p
@@ -81,11 +81,11 @@ func (c *content) copySectors(i int64, src *content, mask uint8) {
 		if p != nil && src.owner != nil && p.owner == src.owner { // src alone holds it, so this write races with nobody
 			p.owner = nil
 		}
-		c.slots(i)
+		c.ensureSlot(i)
 		c.pages[i] = p
 		return
 	}
-	w := c.writable(i)
+	w := c.writablePage(i)
 	for s := range pageSectors {
 		if mask>>s&1 == 0 {
 			continue
@@ -104,12 +104,12 @@ func (c *content) setSize(n int64) {
 	shrink := n < c.size
 	c.size = n
 	if shrink {
-		c.trim()
+		c.zeroPastEnd()
 	}
 }
 
-// trim restores the rule that everything at or past size is zero.
-func (c *content) trim() {
+// zeroPastEnd restores the rule that everything at or past size is zero.
+func (c *content) zeroPastEnd() {
 	if n := (c.size + pageSize - 1) / pageSize; int64(len(c.pages)) > n {
 		if c.ownSlice {
 			clear(c.pages[n:])
@@ -118,7 +118,7 @@ func (c *content) trim() {
 	}
 	i, rest := c.size/pageSize, c.size%pageSize
 	if p := c.page(i); rest != 0 && p != nil && !allZero(p.data[rest:]) {
-		clear(c.writable(i).data[rest:])
+		clear(c.writablePage(i).data[rest:])
 	}
 }
 

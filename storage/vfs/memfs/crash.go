@@ -72,8 +72,8 @@ func (f *FS) Unsynced() []Unit {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	var out []Unit
-	for _, n := range f.reachable() {
-		n.units(func(u Unit) { out = append(out, u) })
+	for _, n := range f.reachableInodes() {
+		n.forEachUnit(func(u Unit) { out = append(out, u) })
 	}
 	return out
 }
@@ -87,21 +87,21 @@ func (f *FS) CrashClone(keep func(Unit) bool) *FS {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	nodes := f.reachable()
+	nodes := f.reachableInodes()
 	images := make(map[*inode]*inode, len(nodes))
 	for _, n := range nodes {
-		images[n] = n.crashed(keep)
+		images[n] = n.crashImage(keep)
 	}
 	c := &FS{opts: f.opts, seq: f.seq, nextID: f.nextID, root: images[f.root]}
-	c.root.settle(images, "")
+	c.root.linkClones(images, "")
 	if c.opts.Capacity > 0 {
-		c.root.walk(map[*inode]bool{}, func(n *inode) { c.used += n.charged() })
+		c.root.walk(map[*inode]bool{}, func(n *inode) { c.used += n.usedBytes() })
 	}
 	return c
 }
 
-// settle replaces the original inodes in a cloned tree with their crash images and counts links.
-func (n *inode) settle(images map[*inode]*inode, at string) {
+// linkClones replaces the original inodes in a cloned tree with their crash images and counts links.
+func (n *inode) linkClones(images map[*inode]*inode, at string) {
 	n.durable = make(map[string]*inode, len(n.entries))
 	for _, name := range sortedNames(n.entries) {
 		img := images[n.entries[name]]
@@ -116,14 +116,14 @@ func (n *inode) settle(images map[*inode]*inode, at string) {
 		n.entries[name] = img
 		n.durable[name] = img
 		if img.dir {
-			img.settle(images, img.path)
+			img.linkClones(images, img.path)
 		}
 	}
 }
 
-// reachable lists every inode that a name leads to or, after a power cut, may lead to, by id. It refreshes their paths.
-func (f *FS) reachable() []*inode {
-	f.root.name(map[*inode]bool{})
+// reachableInodes lists every inode that a name leads to or, after a power cut, may lead to, by id. It refreshes their paths.
+func (f *FS) reachableInodes() []*inode {
+	f.root.refreshPaths(map[*inode]bool{})
 	seen := map[*inode]bool{}
 	var out []*inode
 	f.root.walk(seen, func(n *inode) { out = append(out, n) })
@@ -149,8 +149,8 @@ func (n *inode) walk(seen map[*inode]bool, visit func(*inode)) {
 	}
 }
 
-// name sets the paths of everything below n that has a name now.
-func (n *inode) name(seen map[*inode]bool) {
+// refreshPaths sets the paths of everything below n that has a name now.
+func (n *inode) refreshPaths(seen map[*inode]bool) {
 	seen[n] = true
 	for name, e := range n.entries {
 		p := path.Join(n.path, name)
@@ -158,7 +158,7 @@ func (n *inode) name(seen map[*inode]bool) {
 			e.path = p
 		}
 		if e.dir && !seen[e] {
-			e.name(seen)
+			e.refreshPaths(seen)
 		}
 		seen[e] = true
 	}

@@ -27,10 +27,10 @@ var _ vfs.File = (*file)(nil)
 
 func (h *file) check(op string, writes bool) error {
 	if h.closed.Load() {
-		return wrap(op, h.name, fs.ErrClosed)
+		return pathError(op, h.name, fs.ErrClosed)
 	}
 	if writes && h.readOnly {
-		return wrap(op, h.name, fs.ErrPermission)
+		return pathError(op, h.name, fs.ErrPermission)
 	}
 	return nil
 }
@@ -41,11 +41,11 @@ func (h *file) ReadAt(p []byte, off int64) (int, error) {
 		return 0, err
 	}
 	if off < 0 {
-		return 0, wrap("read", h.name, fs.ErrInvalid)
+		return 0, pathError("read", h.name, fs.ErrInvalid)
 	}
 	if h.direct {
 		if err := vfs.CheckAligned(p, off); err != nil {
-			return 0, wrap("read", h.name, err)
+			return 0, pathError("read", h.name, err)
 		}
 	}
 	h.fs.mu.RLock()
@@ -63,14 +63,14 @@ func (h *file) WriteAt(p []byte, off int64) (int, error) {
 		return 0, err
 	}
 	if off < 0 {
-		return 0, wrap("write", h.name, fs.ErrInvalid)
+		return 0, pathError("write", h.name, fs.ErrInvalid)
 	}
 	if off > maxFileSize-int64(len(p)) {
-		return 0, wrap("write", h.name, syscall.EFBIG)
+		return 0, pathError("write", h.name, syscall.EFBIG)
 	}
 	if h.direct {
 		if err := vfs.CheckAligned(p, off); err != nil {
-			return 0, wrap("write", h.name, err)
+			return 0, pathError("write", h.name, err)
 		}
 	}
 	if len(p) == 0 {
@@ -86,13 +86,13 @@ func (h *file) WriteAt(p []byte, off int64) (int, error) {
 			}
 		}
 	}
-	err := h.fs.do(&op, func() (bool, error) {
+	err := h.fs.runMutation(&op, func() (bool, error) {
 		var err error
 		n, err = h.fs.write(h.ino, p, off)
 		op.Len = int64(n)
 		return n > 0, err
 	}, settle)
-	return n, wrap("write", h.name, err)
+	return n, pathError("write", h.name, err)
 }
 
 // write changes the volatile bytes. Under mu.
@@ -107,10 +107,10 @@ func (f *FS) write(n *inode, p []byte, off int64) (int, error) {
 				break
 			}
 		}
-		w := n.vol.writable(i)
+		w := n.vol.writablePage(i)
 		c := copy(w.data[in:], p[done:])
 		first, last := in/sectorSize, (in+c-1)/sectorSize
-		n.dirty(i, uint8(1<<(last+1)-1)&^uint8(1<<first-1))
+		n.markDirty(i, uint8(1<<(last+1)-1)&^uint8(1<<first-1))
 		done += c
 	}
 	end := off + int64(done)
@@ -137,19 +137,19 @@ func (f *FS) charge(pages int64) error {
 	return nil
 }
 
-// charged is the space that n takes, in bytes.
-func (n *inode) charged() uint64 {
+// usedBytes is the space that n takes, in bytes.
+func (n *inode) usedBytes() uint64 {
 	pages := uint64(0)
 	for i := range max(len(n.vol.pages), len(n.marks)) {
-		if n.takes(int64(i)) {
+		if n.isAllocated(int64(i)) {
 			pages++
 		}
 	}
 	return pages * pageSize
 }
 
-// takes reports whether page i has space on the device.
-func (n *inode) takes(i int64) bool {
+// isAllocated reports whether page i has space on the device.
+func (n *inode) isAllocated(i int64) bool {
 	return n.vol.page(i) != nil || i < int64(len(n.marks)) && n.marks[i].reserved
 }
 
@@ -159,7 +159,7 @@ func (h *file) Sync() error {
 		return err
 	}
 	op := Op{Kind: OpSync, Name: h.name}
-	return h.fs.do(&op, func() (bool, error) { return true, nil }, func() {
+	return h.fs.runMutation(&op, func() (bool, error) { return true, nil }, func() {
 		if !h.fs.opts.LieSync {
 			h.ino.sync()
 		}
@@ -171,7 +171,7 @@ func (h *file) Sync() error {
 func (h *file) DropUnsynced() {
 	h.fs.mu.Lock()
 	defer h.fs.mu.Unlock()
-	h.ino.drop()
+	h.ino.dropUnsynced()
 }
 
 // Size implements vfs.File.
@@ -190,15 +190,15 @@ func (h *file) Truncate(size int64) error {
 		return err
 	}
 	if size < 0 {
-		return wrap("truncate", h.name, fs.ErrInvalid)
+		return pathError("truncate", h.name, fs.ErrInvalid)
 	}
 	if size > maxFileSize {
-		return wrap("truncate", h.name, syscall.EFBIG)
+		return pathError("truncate", h.name, syscall.EFBIG)
 	}
 	op := Op{Kind: OpTruncate, Name: h.name, Len: size}
-	return h.fs.do(&op, func() (bool, error) {
+	return h.fs.runMutation(&op, func() (bool, error) {
 		changed := size != h.ino.vol.size
-		before := h.fs.before(h.ino)
+		before := h.fs.trackedBytes(h.ino)
 		if changed {
 			h.ino.resize(size, h.fs.newSeq())
 		}
@@ -206,17 +206,17 @@ func (h *file) Truncate(size int64) error {
 		for i := keep; i < int64(len(h.ino.marks)); i++ { // reservations beyond the end go too
 			h.ino.marks[i].reserved = false
 		}
-		h.fs.used -= before - h.fs.before(h.ino)
+		h.fs.used -= before - h.fs.trackedBytes(h.ino)
 		return changed, nil
 	}, nil)
 }
 
-// before returns a file's space usage if the capacity is limited.
-func (f *FS) before(n *inode) uint64 {
+// trackedBytes returns a file's space usage if the capacity is limited.
+func (f *FS) trackedBytes(n *inode) uint64 {
 	if f.opts.Capacity == 0 {
 		return 0
 	}
-	return n.charged()
+	return n.usedBytes()
 }
 
 // Allocate implements vfs.File.
@@ -225,17 +225,17 @@ func (h *file) Allocate(off, n int64) error {
 		return err
 	}
 	if off < 0 || n <= 0 {
-		return wrap("allocate", h.name, fs.ErrInvalid)
+		return pathError("allocate", h.name, fs.ErrInvalid)
 	}
 	if off > maxFileSize-n {
-		return wrap("allocate", h.name, syscall.EFBIG)
+		return pathError("allocate", h.name, syscall.EFBIG)
 	}
 	op := Op{Kind: OpAllocate, Name: h.name, Off: off, Len: n}
-	err := h.fs.do(&op, func() (bool, error) {
+	err := h.fs.runMutation(&op, func() (bool, error) {
 		first, end := off/pageSize, (off+n+pageSize-1)/pageSize
 		need := int64(0)
 		for i := first; i < end; i++ {
-			if !h.ino.takes(i) {
+			if !h.ino.isAllocated(i) {
 				need++
 			}
 		}
@@ -247,7 +247,7 @@ func (h *file) Allocate(off, n int64) error {
 		}
 		return true, nil
 	}, nil)
-	return wrap("allocate", h.name, err)
+	return pathError("allocate", h.name, err)
 }
 
 // StartWriteback implements vfs.File. A crash clone may keep any sector at any time, so there is nothing to do.
@@ -259,7 +259,7 @@ func (h *file) DropCached(int64, int64) {}
 // Close implements vfs.File.
 func (h *file) Close() error {
 	if h.closed.Swap(true) {
-		return wrap("close", h.name, fs.ErrClosed)
+		return pathError("close", h.name, fs.ErrClosed)
 	}
 	h.fs.mu.Lock()
 	defer h.fs.mu.Unlock()

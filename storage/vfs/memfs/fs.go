@@ -117,8 +117,8 @@ func (f *FS) OnOp(hook func(Op)) {
 	f.hook = hook
 }
 
-// do calls apply, which changes the volatile state and may adjust op; then the hook; then settle, if not nil, which makes the change durable. apply and settle run under mu.
-func (f *FS) do(op *Op, apply func() (changed bool, err error), settle func()) error {
+// runMutation calls apply, which changes the volatile state and may adjust op; then the hook; then settle, if not nil, which makes the change durable. apply and settle run under mu.
+func (f *FS) runMutation(op *Op, apply func() (changed bool, err error), settle func()) error {
 	f.ops.Lock()
 	defer f.ops.Unlock()
 	f.mu.Lock()
@@ -174,8 +174,8 @@ func (f *FS) find(name string) (*inode, error) {
 	return n, nil
 }
 
-// parent finds the directory of name and its last element. Under mu.
-func (f *FS) parent(name string) (*inode, string, error) {
+// findParent finds the directory of name and its last element. Under mu.
+func (f *FS) findParent(name string) (*inode, string, error) {
 	if name == "." {
 		return nil, "", fs.ErrInvalid
 	}
@@ -231,7 +231,7 @@ func (f *FS) unref(n *inode) {
 // release gives the space of a file back when nothing refers to it.
 func (f *FS) release(n *inode) {
 	if n.links == 0 && n.handles == 0 && f.opts.Capacity > 0 {
-		f.used -= n.charged()
+		f.used -= n.usedBytes()
 	}
 }
 
@@ -244,7 +244,7 @@ func (f *FS) open(name string, direct, readOnly bool) (*file, error) {
 	defer f.mu.Unlock()
 	n, err := f.findFile(clean)
 	if err != nil {
-		return nil, wrap("open", name, err)
+		return nil, pathError("open", name, err)
 	}
 	n.handles++
 	return &file{fs: f, ino: n, name: clean, direct: direct, readOnly: readOnly}, nil
@@ -282,8 +282,8 @@ func (f *FS) create(name string, mayExist bool) (*file, error) {
 		return nil, err
 	}
 	var h *file
-	err = f.do(&Op{Kind: OpCreate, Name: clean}, func() (bool, error) {
-		dir, base, err := f.parent(clean)
+	err = f.runMutation(&Op{Kind: OpCreate, Name: clean}, func() (bool, error) {
+		dir, base, err := f.findParent(clean)
 		if err != nil {
 			return false, err
 		}
@@ -301,7 +301,7 @@ func (f *FS) create(name string, mayExist bool) (*file, error) {
 		h = &file{fs: f, ino: n, name: clean}
 		return !exists, nil
 	}, nil)
-	return h, wrap("create", name, err)
+	return h, pathError("create", name, err)
 }
 
 // MkdirAll implements vfs.FS.
@@ -318,8 +318,8 @@ func (f *FS) MkdirAll(name string) error {
 			continue
 		}
 		at := clean[:i]
-		err := f.do(&Op{Kind: OpMkdir, Name: at}, func() (bool, error) {
-			dir, base, err := f.parent(at)
+		err := f.runMutation(&Op{Kind: OpMkdir, Name: at}, func() (bool, error) {
+			dir, base, err := f.findParent(at)
 			if err != nil {
 				return false, err
 			}
@@ -333,7 +333,7 @@ func (f *FS) MkdirAll(name string) error {
 			return true, nil
 		}, nil)
 		if err != nil {
-			return wrap("mkdir", name, err)
+			return pathError("mkdir", name, err)
 		}
 	}
 	return nil
@@ -345,8 +345,8 @@ func (f *FS) Remove(name string) error {
 	if err != nil {
 		return err
 	}
-	err = f.do(&Op{Kind: OpRemove, Name: clean}, func() (bool, error) {
-		dir, base, err := f.parent(clean)
+	err = f.runMutation(&Op{Kind: OpRemove, Name: clean}, func() (bool, error) {
+		dir, base, err := f.findParent(clean)
 		if err != nil {
 			return false, err
 		}
@@ -360,7 +360,7 @@ func (f *FS) Remove(name string) error {
 		f.unlink(dir, entryRemove, base)
 		return true, nil
 	}, nil)
-	return wrap("remove", name, err)
+	return pathError("remove", name, err)
 }
 
 // Rename implements vfs.FS. Inside one directory it is one unit; between two, each directory has its own.
@@ -373,16 +373,16 @@ func (f *FS) Rename(oldName, newName string) error {
 	if err != nil {
 		return err
 	}
-	err = f.do(&Op{Kind: OpRename, Name: from, To: to}, func() (bool, error) { return f.rename(from, to) }, nil)
-	return wrap("rename", oldName+" -> "+newName, err)
+	err = f.runMutation(&Op{Kind: OpRename, Name: from, To: to}, func() (bool, error) { return f.rename(from, to) }, nil)
+	return pathError("rename", oldName+" -> "+newName, err)
 }
 
 func (f *FS) rename(from, to string) (bool, error) {
-	oldDir, oldBase, err := f.parent(from)
+	oldDir, oldBase, err := f.findParent(from)
 	if err != nil {
 		return false, err
 	}
-	newDir, newBase, err := f.parent(to)
+	newDir, newBase, err := f.findParent(to)
 	if err != nil {
 		return false, err
 	}
@@ -428,7 +428,7 @@ func (f *FS) List(name string) ([]vfs.DirEntry, error) {
 	defer f.mu.RUnlock()
 	dir, err := f.findDir(clean)
 	if err != nil {
-		return nil, wrap("list", name, err)
+		return nil, pathError("list", name, err)
 	}
 	out := make([]vfs.DirEntry, 0, len(dir.entries))
 	for _, base := range sortedNames(dir.entries) {
@@ -447,7 +447,7 @@ func (f *FS) Stat(name string) (vfs.DirEntry, error) {
 	defer f.mu.RUnlock()
 	n, err := f.find(clean)
 	if err != nil {
-		return vfs.DirEntry{}, wrap("stat", name, err)
+		return vfs.DirEntry{}, pathError("stat", name, err)
 	}
 	return n.stat(path.Base(clean)), nil
 }
@@ -463,7 +463,7 @@ func (f *FS) SyncDir(name string) error {
 		return err
 	}
 	var dir *inode
-	err = f.do(&Op{Kind: OpSyncDir, Name: clean}, func() (ok bool, err error) {
+	err = f.runMutation(&Op{Kind: OpSyncDir, Name: clean}, func() (ok bool, err error) {
 		dir, err = f.findDir(clean)
 		return err == nil, err
 	}, func() {
@@ -471,7 +471,7 @@ func (f *FS) SyncDir(name string) error {
 			dir.syncEntries()
 		}
 	})
-	return wrap("syncdir", name, err)
+	return pathError("syncdir", name, err)
 }
 
 // SyncFS implements vfs.FS.
@@ -480,11 +480,11 @@ func (f *FS) SyncFS(name string) error {
 	if err != nil {
 		return err
 	}
-	err = f.do(&Op{Kind: OpSyncFS, Name: clean}, func() (bool, error) {
+	err = f.runMutation(&Op{Kind: OpSyncFS, Name: clean}, func() (bool, error) {
 		_, err := f.find(clean)
 		return err == nil, err
 	}, func() {
-		for _, n := range f.reachable() {
+		for _, n := range f.reachableInodes() {
 			if n.dir {
 				n.syncEntries()
 			} else {
@@ -492,7 +492,7 @@ func (f *FS) SyncFS(name string) error {
 			}
 		}
 	})
-	return wrap("syncfs", name, err)
+	return pathError("syncfs", name, err)
 }
 
 // Lock implements vfs.FS. The lock belongs to the file, not to its name, and is not in a crash clone.
@@ -507,7 +507,7 @@ func (f *FS) Lock(name string) (io.Closer, error) {
 	f.mu.Unlock()
 	if taken {
 		_ = h.Close() // closing a handle that was just made can't fail
-		return nil, wrap("lock", name, vfs.ErrLocked)
+		return nil, pathError("lock", name, vfs.ErrLocked)
 	}
 	h.holdsLock = true
 	return h, nil
@@ -522,7 +522,7 @@ func (f *FS) Space(name string) (free, total uint64, err error) {
 	f.mu.RLock()
 	defer f.mu.RUnlock()
 	if _, err := f.find(clean); err != nil {
-		return 0, 0, wrap("space", name, err)
+		return 0, 0, pathError("space", name, err)
 	}
 	if f.opts.Capacity == 0 {
 		return 1 << 40, 1 << 40, nil
@@ -541,9 +541,9 @@ func (f *FS) DropDir(name string) error {
 	defer f.mu.Unlock()
 	dir, err := f.findDir(clean)
 	if err != nil {
-		return wrap("drop", name, err)
+		return pathError("drop", name, err)
 	}
-	dir.drop()
+	dir.dropUnsynced()
 	return nil
 }
 
@@ -551,12 +551,12 @@ func (f *FS) DropDir(name string) error {
 func (f *FS) DropAll() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	for _, n := range f.reachable() {
-		n.drop()
+	for _, n := range f.reachableInodes() {
+		n.dropUnsynced()
 	}
 }
 
-func wrap(op, name string, err error) error {
+func pathError(op, name string, err error) error {
 	if err == nil {
 		return nil
 	}

@@ -82,16 +82,16 @@ func (n *inode) mark(i int64) *mark {
 	return &n.marks[i]
 }
 
-// dirty notes that sectors of page i were written.
-func (n *inode) dirty(i int64, mask uint8) {
+// markDirty notes that sectors of page i were written.
+func (n *inode) markDirty(i int64, mask uint8) {
 	m := n.mark(i)
 	n.unsynced += bits.OnesCount8(mask &^ (m.dirty | m.dropped))
 	m.dirty |= mask
 	m.dropped &^= mask
 }
 
-// clean forgets sectors of page i.
-func (n *inode) clean(i int64, mask uint8) {
+// markClean forgets sectors of page i.
+func (n *inode) markClean(i int64, mask uint8) {
 	if i >= int64(len(n.marks)) {
 		return
 	}
@@ -111,10 +111,10 @@ func (n *inode) resize(size int64, seq uint64) {
 			if i == first/pageSectors {
 				mask <<= first % pageSectors
 			}
-			n.clean(i, mask)
+			n.markClean(i, mask)
 		}
 		if size%sectorSize != 0 {
-			n.dirty(size/pageSize, 1<<(size%pageSize/sectorSize))
+			n.markDirty(size/pageSize, 1<<(size%pageSize/sectorSize))
 		}
 	}
 	n.vol.setSize(size)
@@ -157,9 +157,9 @@ func (n *inode) sync() {
 			mask = 0xff // clean sectors are equal on both sides: take the page as it is
 		}
 		n.dur.copySectors(int64(i), &n.vol, mask)
-		n.clean(int64(i), m.dirty)
+		n.markClean(int64(i), m.dirty)
 	}
-	n.dur.trim()
+	n.dur.zeroPastEnd()
 }
 
 // syncPages makes whole pages and the length durable, as a direct write does.
@@ -167,13 +167,13 @@ func (n *inode) syncPages(first, end int64) {
 	n.syncSizes()
 	for i := first; i < end; i++ {
 		n.dur.copySectors(i, &n.vol, 0xff)
-		n.clean(i, 0xff)
+		n.markClean(i, 0xff)
 	}
-	n.dur.trim()
+	n.dur.zeroPastEnd()
 }
 
-// drop marks unsynced data as clean without persisting it, as a kernel does after a failed writeback. Truncations are metadata and are kept.
-func (n *inode) drop() {
+// dropUnsynced marks unsynced data as clean without persisting it, as a kernel does after a failed writeback. Truncations are metadata and are kept.
+func (n *inode) dropUnsynced() {
 	for i := range n.marks {
 		n.marks[i].dropped |= n.marks[i].dirty
 		n.marks[i].dirty = 0
@@ -199,8 +199,8 @@ func (n *inode) syncEntries() {
 	n.pending = append([]entryOp(nil), n.pending[fold:]...)
 }
 
-// crashed returns n after a power loss that preserves the units accepted by keep. Directories still refer to the original inodes.
-func (n *inode) crashed(keep func(Unit) bool) *inode {
+// crashImage returns n after a power loss that preserves the units accepted by keep. Directories still refer to the original inodes.
+func (n *inode) crashImage(keep func(Unit) bool) *inode {
 	c := &inode{id: n.id, path: n.path, dir: n.dir}
 	if n.dir {
 		c.entries = maps.Clone(n.durable)
@@ -229,15 +229,15 @@ func (n *inode) crashed(keep func(Unit) bool) *inode {
 				img.copySectors(int64(i), &n.vol, mask)
 			}
 		}
-		img.trim()
+		img.zeroPastEnd()
 	}
 	c.dur = img.share()
 	c.vol = c.dur
 	return c
 }
 
-// units calls yield for each unit of n, in the order that crashImage uses.
-func (n *inode) units(yield func(Unit)) {
+// forEachUnit calls yield for each unit of n, in the order that crashImage uses.
+func (n *inode) forEachUnit(yield func(Unit)) {
 	for _, e := range n.pending {
 		if !e.durable {
 			yield(n.entryUnit(e))

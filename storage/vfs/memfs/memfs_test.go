@@ -239,7 +239,7 @@ func TestHookSeesBothSidesOfSync(t *testing.T) {
 	}
 }
 
-func TestLies(t *testing.T) {
+func TestFakeSyncMakesNothingDurable(t *testing.T) {
 	f := New(Options{LieSync: true})
 	must(t, create(t, f, "a", fill(1, 512)).Sync())
 	must(t, f.SyncDir("."))

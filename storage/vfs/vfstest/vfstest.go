@@ -47,21 +47,21 @@ func Run(t *testing.T, open func(t *testing.T) vfs.FS) {
 	}
 }
 
-func ok(t testing.TB, err error) {
+func requireOK(t testing.TB, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatalf("unexpected: %v", err)
 	}
 }
 
-func is(t testing.TB, what string, err, want error) {
+func requireErrorIs(t testing.TB, what string, err, want error) {
 	t.Helper()
 	if !errors.Is(err, want) {
 		t.Errorf("%s: got %v, want %v", what, err, want)
 	}
 }
 
-func fails(t testing.TB, what string, err error) {
+func requireError(t testing.TB, what string, err error) {
 	t.Helper()
 	if err == nil {
 		t.Errorf("%s: no error", what)
@@ -71,14 +71,14 @@ func fails(t testing.TB, what string, err error) {
 func create(t testing.TB, f vfs.FS, name string, content string) vfs.File {
 	t.Helper()
 	h, err := f.Create(name)
-	ok(t, err)
+	requireOK(t, err)
 	write(t, h, []byte(content), 0)
 	return h
 }
 
 func put(t testing.TB, f vfs.FS, name string, content string) {
 	t.Helper()
-	ok(t, create(t, f, name, content).Close())
+	requireOK(t, create(t, f, name, content).Close())
 }
 
 func write(t testing.TB, h vfs.File, p []byte, off int64) {
@@ -88,11 +88,11 @@ func write(t testing.TB, h vfs.File, p []byte, off int64) {
 	}
 }
 
-// has checks the whole content of an open file, its size and its end.
-func has(t testing.TB, h vfs.File, want string) {
+// requireContent checks the whole content of an open file, its size and its end.
+func requireContent(t testing.TB, h vfs.File, want string) {
 	t.Helper()
 	size, err := h.Size()
-	ok(t, err)
+	requireOK(t, err)
 	if size != int64(len(want)) {
 		t.Errorf("size %d, want %d", size, len(want))
 	}
@@ -106,52 +106,52 @@ func has(t testing.TB, h vfs.File, want string) {
 	}
 }
 
-func holds(t testing.TB, f vfs.FS, name, want string) {
+func requireFileContent(t testing.TB, f vfs.FS, name, want string) {
 	t.Helper()
 	h, err := f.Open(name)
-	ok(t, err)
-	has(t, h, want)
-	ok(t, h.Close())
+	requireOK(t, err)
+	requireContent(t, h, want)
+	requireOK(t, h.Close())
 }
 
 func testCreate(t *testing.T, f vfs.FS) {
 	h := create(t, f, "a", "one")
-	has(t, h, "one")
+	requireContent(t, h, "one")
 	_, err := f.Create("a")
-	is(t, "create twice", err, fs.ErrExist)
-	has(t, h, "one")
-	ok(t, h.Close())
-	ok(t, f.MkdirAll("d"))
+	requireErrorIs(t, "create twice", err, fs.ErrExist)
+	requireContent(t, h, "one")
+	requireOK(t, h.Close())
+	requireOK(t, f.MkdirAll("d"))
 	_, err = f.Create("d")
-	fails(t, "create over a directory", err)
+	requireError(t, "create over a directory", err)
 	_, err = f.Create("no/such")
-	is(t, "create without a directory", err, fs.ErrNotExist)
+	requireErrorIs(t, "create without a directory", err, fs.ErrNotExist)
 	put(t, f, "empty", "")
-	holds(t, f, "empty", "")
+	requireFileContent(t, f, "empty", "")
 }
 
 func testOpenModes(t *testing.T, f vfs.FS) {
 	_, err := f.Open("a")
-	is(t, "open", err, fs.ErrNotExist)
+	requireErrorIs(t, "open", err, fs.ErrNotExist)
 	_, err = f.OpenWrite("a")
-	is(t, "open for writing", err, fs.ErrNotExist)
+	requireErrorIs(t, "open for writing", err, fs.ErrNotExist)
 	_, _, err = f.OpenDirect("a")
-	is(t, "open direct", err, fs.ErrNotExist)
+	requireErrorIs(t, "open direct", err, fs.ErrNotExist)
 	_, err = f.Stat("a")
-	is(t, "opening made the file", err, fs.ErrNotExist)
+	requireErrorIs(t, "opening made the file", err, fs.ErrNotExist)
 	put(t, f, "a", "abc")
 	r, err := f.Open("a")
-	ok(t, err)
+	requireOK(t, err)
 	_, err = r.WriteAt([]byte("x"), 0)
-	fails(t, "write to a file that is open for reading", err)
-	fails(t, "truncate of a file that is open for reading", r.Truncate(0))
-	fails(t, "allocate in a file that is open for reading", r.Allocate(0, 10))
+	requireError(t, "write to a file that is open for reading", err)
+	requireError(t, "truncate of a file that is open for reading", r.Truncate(0))
+	requireError(t, "allocate in a file that is open for reading", r.Allocate(0, 10))
 	w, err := f.OpenWrite("a")
-	ok(t, err)
+	requireOK(t, err)
 	write(t, w, []byte("X"), 1)
-	has(t, r, "aXc")
-	has(t, w, "aXc")
-	ok(t, errors.Join(r.Close(), w.Close()))
+	requireContent(t, r, "aXc")
+	requireContent(t, w, "aXc")
+	requireOK(t, errors.Join(r.Close(), w.Close()))
 }
 
 func testReadAtEnd(t *testing.T, f vfs.FS) {
@@ -179,63 +179,63 @@ func testReadAtEnd(t *testing.T, f vfs.FS) {
 		t.Errorf("read at -1: %v", err)
 	}
 	_, err = h.WriteAt([]byte("x"), -1)
-	fails(t, "write at -1", err)
-	has(t, h, "0123456789")
-	ok(t, h.Close())
+	requireError(t, "write at -1", err)
+	requireContent(t, h, "0123456789")
+	requireOK(t, h.Close())
 }
 
 func testSparseGrowth(t *testing.T, f vfs.FS) {
 	h := create(t, f, "a", "ab")
 	write(t, h, []byte("z"), 10_000)
-	has(t, h, "ab"+strings.Repeat("\x00", 9_998)+"z")
-	ok(t, h.Truncate(20_000))
-	has(t, h, "ab"+strings.Repeat("\x00", 9_998)+"z"+strings.Repeat("\x00", 9_999))
-	ok(t, h.Close())
+	requireContent(t, h, "ab"+strings.Repeat("\x00", 9_998)+"z")
+	requireOK(t, h.Truncate(20_000))
+	requireContent(t, h, "ab"+strings.Repeat("\x00", 9_998)+"z"+strings.Repeat("\x00", 9_999))
+	requireOK(t, h.Close())
 }
 
 func testOverwriteAndTruncate(t *testing.T, f vfs.FS) {
 	h := create(t, f, "a", strings.Repeat("x", 9_000))
 	write(t, h, []byte("yy"), 4_095)
-	has(t, h, strings.Repeat("x", 4_095)+"yy"+strings.Repeat("x", 4_903))
-	ok(t, h.Truncate(4_096))
-	has(t, h, strings.Repeat("x", 4_095)+"y")
-	ok(t, h.Truncate(100))
-	ok(t, h.Truncate(6_000)) // what was cut does not come back
-	has(t, h, strings.Repeat("x", 100)+strings.Repeat("\x00", 5_900))
-	ok(t, h.Truncate(0))
+	requireContent(t, h, strings.Repeat("x", 4_095)+"yy"+strings.Repeat("x", 4_903))
+	requireOK(t, h.Truncate(4_096))
+	requireContent(t, h, strings.Repeat("x", 4_095)+"y")
+	requireOK(t, h.Truncate(100))
+	requireOK(t, h.Truncate(6_000)) // what was cut does not come back
+	requireContent(t, h, strings.Repeat("x", 100)+strings.Repeat("\x00", 5_900))
+	requireOK(t, h.Truncate(0))
 	write(t, h, []byte("n"), 3)
-	has(t, h, "\x00\x00\x00n")
-	fails(t, "truncate to -1", h.Truncate(-1))
-	ok(t, h.Sync())
-	has(t, h, "\x00\x00\x00n")
-	ok(t, h.Close())
+	requireContent(t, h, "\x00\x00\x00n")
+	requireError(t, "truncate to -1", h.Truncate(-1))
+	requireOK(t, h.Sync())
+	requireContent(t, h, "\x00\x00\x00n")
+	requireOK(t, h.Close())
 }
 
 func testAllocate(t *testing.T, f vfs.FS) {
 	h := create(t, f, "a", "abc")
-	ok(t, h.Allocate(0, 1<<20))
-	has(t, h, "abc")
-	ok(t, h.Allocate(1<<20, 100))
-	has(t, h, "abc")
+	requireOK(t, h.Allocate(0, 1<<20))
+	requireContent(t, h, "abc")
+	requireOK(t, h.Allocate(1<<20, 100))
+	requireContent(t, h, "abc")
 	write(t, h, []byte("d"), 5)
-	has(t, h, "abc\x00\x00d")
-	fails(t, "allocate nothing", h.Allocate(0, 0))
-	fails(t, "allocate at -1", h.Allocate(-1, 10))
+	requireContent(t, h, "abc\x00\x00d")
+	requireError(t, "allocate nothing", h.Allocate(0, 0))
+	requireError(t, "allocate at -1", h.Allocate(-1, 10))
 	h.StartWriteback(0, 3)
 	h.StartWriteback(1<<20, 1<<20)
 	h.StartWriteback(-1, -1)
 	h.DropCached(0, 3)
 	h.DropCached(1<<20, 1<<20)
 	h.DropCached(-1, -1)
-	has(t, h, "abc\x00\x00d") // dropped from memory, not from the file: also what was never synced
-	ok(t, h.Close())
+	requireContent(t, h, "abc\x00\x00d") // dropped from memory, not from the file: also what was never synced
+	requireOK(t, h.Close())
 }
 
 func testDirect(t *testing.T, f vfs.FS) {
 	const bs = vfs.BlockSize
 	put(t, f, "a", strings.Repeat("x", 2*bs))
 	h, direct, err := f.OpenDirect("a")
-	ok(t, err)
+	requireOK(t, err)
 	t.Logf("direct: %v", direct)
 	buf := vfs.AlignedBuffer(2 * bs)
 	for i := range buf {
@@ -244,7 +244,7 @@ func testDirect(t *testing.T, f vfs.FS) {
 	write(t, h, buf[:bs], bs)
 	write(t, h, buf, 4*bs) // grows, leaving a hole
 	want := strings.Repeat("x", bs) + string(buf[:bs]) + strings.Repeat("\x00", 2*bs) + string(buf)
-	holds(t, f, "a", want)
+	requireFileContent(t, f, "a", want)
 	got := vfs.AlignedBuffer(8 * bs)
 	n, err := h.ReadAt(got, 0)
 	if n != 6*bs || err != io.EOF || string(got[:n]) != want {
@@ -255,26 +255,26 @@ func testDirect(t *testing.T, f vfs.FS) {
 	}
 	if direct {
 		_, err = h.WriteAt(buf[:bs], 512)
-		is(t, "offset 512", err, vfs.ErrMisaligned)
+		requireErrorIs(t, "offset 512", err, vfs.ErrMisaligned)
 		_, err = h.WriteAt(buf[:512], 0)
-		is(t, "length 512", err, vfs.ErrMisaligned)
+		requireErrorIs(t, "length 512", err, vfs.ErrMisaligned)
 		_, err = h.WriteAt(buf[512:512+bs], 0)
-		is(t, "memory at 512", err, vfs.ErrMisaligned)
+		requireErrorIs(t, "memory at 512", err, vfs.ErrMisaligned)
 		_, err = h.ReadAt(got[:bs], 512)
-		is(t, "read at 512", err, vfs.ErrMisaligned)
+		requireErrorIs(t, "read at 512", err, vfs.ErrMisaligned)
 		_, err = h.ReadAt(got[512:512+bs], 0)
-		is(t, "read to 512", err, vfs.ErrMisaligned)
+		requireErrorIs(t, "read to 512", err, vfs.ErrMisaligned)
 	}
-	holds(t, f, "a", want)
-	ok(t, h.Sync())
-	ok(t, h.Truncate(bs+10)) // an end inside a block
+	requireFileContent(t, f, "a", want)
+	requireOK(t, h.Sync())
+	requireOK(t, h.Truncate(bs+10)) // an end inside a block
 	n, err = h.ReadAt(got[:2*bs], 0)
 	if n != bs+10 || err != io.EOF || string(got[:n]) != want[:bs+10] {
 		t.Errorf("direct read of a file that ends inside a block: %d, %v", n, err)
 	}
-	ok(t, h.Close())
+	requireOK(t, h.Close())
 	list, err := f.List(".")
-	ok(t, err)
+	requireOK(t, err)
 	if len(list) != 1 {
 		t.Errorf("opening direct left files behind: %v", list)
 	}
@@ -283,7 +283,7 @@ func testDirect(t *testing.T, f vfs.FS) {
 func testDirectSeesBuffered(t *testing.T, f vfs.FS) {
 	w := create(t, f, "a", strings.Repeat("x", vfs.BlockSize))
 	h, _, err := f.OpenDirect("a")
-	ok(t, err)
+	requireOK(t, err)
 	write(t, w, []byte("buffered"), 100)
 	got := vfs.AlignedBuffer(vfs.BlockSize)
 	if n, err := h.ReadAt(got, 0); n != len(got) || err != nil && err != io.EOF {
@@ -292,100 +292,100 @@ func testDirectSeesBuffered(t *testing.T, f vfs.FS) {
 	if !bytes.Equal(got[100:108], []byte("buffered")) {
 		t.Errorf("a direct read does not see a buffered write")
 	}
-	ok(t, errors.Join(h.Close(), w.Close()))
+	requireOK(t, errors.Join(h.Close(), w.Close()))
 }
 
 func testRename(t *testing.T, f vfs.FS) {
 	put(t, f, "a", "A")
 	put(t, f, "b", "B")
 	h, err := f.Open("b")
-	ok(t, err)
-	ok(t, f.Rename("a", "b"))
-	holds(t, f, "b", "A")
-	has(t, h, "B") // an open handle keeps the old file
-	ok(t, h.Close())
+	requireOK(t, err)
+	requireOK(t, f.Rename("a", "b"))
+	requireFileContent(t, f, "b", "A")
+	requireContent(t, h, "B") // an open handle keeps the old file
+	requireOK(t, h.Close())
 	_, err = f.Stat("a")
-	is(t, "the old name", err, fs.ErrNotExist)
-	is(t, "rename of nothing", f.Rename("a", "b"), fs.ErrNotExist)
-	is(t, "rename to nowhere", f.Rename("b", "no/such"), fs.ErrNotExist)
-	ok(t, f.Rename("b", "b"))
-	holds(t, f, "b", "A")
-	ok(t, f.MkdirAll("d/e"))
-	ok(t, f.Rename("b", "d/e/c"))
-	holds(t, f, "d/e/c", "A")
+	requireErrorIs(t, "the old name", err, fs.ErrNotExist)
+	requireErrorIs(t, "rename of nothing", f.Rename("a", "b"), fs.ErrNotExist)
+	requireErrorIs(t, "rename to nowhere", f.Rename("b", "no/such"), fs.ErrNotExist)
+	requireOK(t, f.Rename("b", "b"))
+	requireFileContent(t, f, "b", "A")
+	requireOK(t, f.MkdirAll("d/e"))
+	requireOK(t, f.Rename("b", "d/e/c"))
+	requireFileContent(t, f, "d/e/c", "A")
 	put(t, f, "x", "X")
-	fails(t, "file over a directory", f.Rename("x", "d"))
-	fails(t, "directory over a file", f.Rename("d", "x"))
-	fails(t, "directory into itself", f.Rename("d", "d/e/f"))
-	holds(t, f, "x", "X")
-	holds(t, f, "d/e/c", "A")
+	requireError(t, "file over a directory", f.Rename("x", "d"))
+	requireError(t, "directory over a file", f.Rename("d", "x"))
+	requireError(t, "directory into itself", f.Rename("d", "d/e/f"))
+	requireFileContent(t, f, "x", "X")
+	requireFileContent(t, f, "d/e/c", "A")
 }
 
 func testRenameDirectory(t *testing.T, f vfs.FS) {
-	ok(t, f.MkdirAll("d/e"))
+	requireOK(t, f.MkdirAll("d/e"))
 	put(t, f, "d/e/a", "A")
-	ok(t, f.MkdirAll("t"))
-	ok(t, f.Rename("d/e", "t/n"))
-	holds(t, f, "t/n/a", "A")
+	requireOK(t, f.MkdirAll("t"))
+	requireOK(t, f.Rename("d/e", "t/n"))
+	requireFileContent(t, f, "t/n/a", "A")
 	_, err := f.Stat("d/e")
-	is(t, "the old name", err, fs.ErrNotExist)
-	ok(t, f.Remove("d"))
+	requireErrorIs(t, "the old name", err, fs.ErrNotExist)
+	requireOK(t, f.Remove("d"))
 }
 
 func testRemove(t *testing.T, f vfs.FS) {
-	is(t, "remove nothing", f.Remove("a"), fs.ErrNotExist)
+	requireErrorIs(t, "remove nothing", f.Remove("a"), fs.ErrNotExist)
 	put(t, f, "a", "A")
-	ok(t, f.Remove("a"))
+	requireOK(t, f.Remove("a"))
 	_, err := f.Open("a")
-	is(t, "open what was removed", err, fs.ErrNotExist)
-	ok(t, f.MkdirAll("d"))
+	requireErrorIs(t, "open what was removed", err, fs.ErrNotExist)
+	requireOK(t, f.MkdirAll("d"))
 	put(t, f, "d/x", "X")
-	fails(t, "remove a directory that is not empty", f.Remove("d"))
-	holds(t, f, "d/x", "X")
-	ok(t, f.Remove("d/x"))
-	ok(t, f.Remove("d"))
+	requireError(t, "remove a directory that is not empty", f.Remove("d"))
+	requireFileContent(t, f, "d/x", "X")
+	requireOK(t, f.Remove("d/x"))
+	requireOK(t, f.Remove("d"))
 	_, err = f.Stat("d")
-	is(t, "stat of a removed directory", err, fs.ErrNotExist)
-	fails(t, "remove the root", f.Remove("."))
+	requireErrorIs(t, "stat of a removed directory", err, fs.ErrNotExist)
+	requireError(t, "remove the root", f.Remove("."))
 	put(t, f, "a", "again") // nothing of the old one
-	holds(t, f, "a", "again")
+	requireFileContent(t, f, "a", "again")
 }
 
 func testRemovedWhileOpen(t *testing.T, f vfs.FS) {
 	h := create(t, f, "a", "old")
-	ok(t, f.Remove("a"))
+	requireOK(t, f.Remove("a"))
 	put(t, f, "a", "new")
 	write(t, h, []byte("O"), 0)
-	has(t, h, "Old")
-	ok(t, h.Sync())
-	holds(t, f, "a", "new")
-	ok(t, h.Close())
+	requireContent(t, h, "Old")
+	requireOK(t, h.Sync())
+	requireFileContent(t, f, "a", "new")
+	requireOK(t, h.Close())
 }
 
 func testMkdirAll(t *testing.T, f vfs.FS) {
-	ok(t, f.MkdirAll("."))
-	ok(t, f.MkdirAll("a/b/c"))
-	ok(t, f.MkdirAll("a/b/c"))
-	ok(t, f.MkdirAll("a/b/d"))
+	requireOK(t, f.MkdirAll("."))
+	requireOK(t, f.MkdirAll("a/b/c"))
+	requireOK(t, f.MkdirAll("a/b/c"))
+	requireOK(t, f.MkdirAll("a/b/d"))
 	put(t, f, "a/b/c/x", "X")
-	fails(t, "a file in the way", f.MkdirAll("a/b/c/x/y"))
-	fails(t, "a file of that name", f.MkdirAll("a/b/c/x"))
-	holds(t, f, "a/b/c/x", "X")
+	requireError(t, "a file in the way", f.MkdirAll("a/b/c/x/y"))
+	requireError(t, "a file of that name", f.MkdirAll("a/b/c/x"))
+	requireFileContent(t, f, "a/b/c/x", "X")
 }
 
 func testListAndStat(t *testing.T, f vfs.FS) {
 	list, err := f.List(".")
-	ok(t, err)
+	requireOK(t, err)
 	if len(list) != 0 {
 		t.Fatalf("a new file system holds %v", list)
 	}
 	for _, name := range []string{"b", "a10", "a9", "B", "-"} {
 		put(t, f, name, name)
 	}
-	ok(t, f.MkdirAll("aa"))
+	requireOK(t, f.MkdirAll("aa"))
 	put(t, f, "aa/inner", "1234")
 	list, err = f.List(".")
-	ok(t, err)
+	requireOK(t, err)
 	want := []vfs.DirEntry{{Name: "-", Size: 1}, {Name: "B", Size: 1}, {Name: "a10", Size: 3}, {Name: "a9", Size: 2},
 		{Name: "aa", Dir: true}, {Name: "b", Size: 1}}
 	if !slices.Equal(list, want) {
@@ -394,17 +394,17 @@ func testListAndStat(t *testing.T, f vfs.FS) {
 	for name, want := range map[string]vfs.DirEntry{
 		"aa/inner": {Name: "inner", Size: 4}, "aa": {Name: "aa", Dir: true}, ".": {Name: ".", Dir: true}} {
 		got, err := f.Stat(name)
-		ok(t, err)
+		requireOK(t, err)
 		if got != want {
 			t.Errorf("stat %s: %v, want %v", name, got, want)
 		}
 	}
 	_, err = f.List("no")
-	is(t, "list nothing", err, fs.ErrNotExist)
+	requireErrorIs(t, "list nothing", err, fs.ErrNotExist)
 	_, err = f.Stat("aa/no")
-	is(t, "stat nothing", err, fs.ErrNotExist)
+	requireErrorIs(t, "stat nothing", err, fs.ErrNotExist)
 	_, err = f.List("b")
-	fails(t, "list a file", err)
+	requireError(t, "list a file", err)
 }
 
 func testNamesRefused(t *testing.T, f vfs.FS) {
@@ -426,113 +426,113 @@ func testNamesRefused(t *testing.T, f vfs.FS) {
 		_, errs["lock"] = f.Lock(bad)
 		_, _, errs["space"] = f.Space(bad)
 		for op, err := range errs {
-			is(t, op+" "+bad, err, fs.ErrInvalid)
+			requireErrorIs(t, op+" "+bad, err, fs.ErrInvalid)
 		}
 	}
 	list, err := f.List(".")
-	ok(t, err)
+	requireOK(t, err)
 	if len(list) != 1 || list[0].Name != "x" {
 		t.Errorf("a refused name did something: %v", list)
 	}
 	for _, good := range []string{"..a", "a..b", "..."} { // only an element that is ".." leads up
 		put(t, f, good, good)
-		holds(t, f, good, good)
+		requireFileContent(t, f, good, good)
 	}
 }
 
 func testNamesCleaned(t *testing.T, f vfs.FS) {
-	ok(t, f.MkdirAll("d//e/"))
+	requireOK(t, f.MkdirAll("d//e/"))
 	put(t, f, "./d/./e//x", "X")
-	holds(t, f, "d/e/x", "X")
+	requireFileContent(t, f, "d/e/x", "X")
 }
 
 func testKinds(t *testing.T, f vfs.FS) {
-	ok(t, f.MkdirAll("d"))
+	requireOK(t, f.MkdirAll("d"))
 	put(t, f, "x", "X")
 	_, err := f.Open("d")
-	fails(t, "open a directory", err)
+	requireError(t, "open a directory", err)
 	_, err = f.OpenWrite("d")
-	fails(t, "open a directory for writing", err)
+	requireError(t, "open a directory for writing", err)
 	_, _, err = f.OpenDirect("d")
-	fails(t, "open a directory direct", err)
+	requireError(t, "open a directory direct", err)
 	_, err = f.Lock("d")
-	fails(t, "lock a directory", err)
-	fails(t, "syncdir of a file", f.SyncDir("x"))
+	requireError(t, "lock a directory", err)
+	requireError(t, "syncdir of a file", f.SyncDir("x"))
 	_, err = f.Open("x/y")
-	fails(t, "a file as a directory", err)
+	requireError(t, "a file as a directory", err)
 	_, err = f.Create("x/y")
-	fails(t, "create below a file", err)
+	requireError(t, "create below a file", err)
 }
 
 func testSync(t *testing.T, f vfs.FS) {
-	ok(t, f.MkdirAll("d"))
+	requireOK(t, f.MkdirAll("d"))
 	h := create(t, f, "d/a", "abc")
-	ok(t, h.Sync())
-	ok(t, h.Sync())
-	ok(t, f.SyncDir("d"))
-	ok(t, f.SyncDir("."))
-	ok(t, f.SyncFS("."))
-	ok(t, f.SyncFS("d/a"))
-	is(t, "syncdir of nothing", f.SyncDir("no"), fs.ErrNotExist)
-	is(t, "syncfs of nothing", f.SyncFS("no"), fs.ErrNotExist)
+	requireOK(t, h.Sync())
+	requireOK(t, h.Sync())
+	requireOK(t, f.SyncDir("d"))
+	requireOK(t, f.SyncDir("."))
+	requireOK(t, f.SyncFS("."))
+	requireOK(t, f.SyncFS("d/a"))
+	requireErrorIs(t, "syncdir of nothing", f.SyncDir("no"), fs.ErrNotExist)
+	requireErrorIs(t, "syncfs of nothing", f.SyncFS("no"), fs.ErrNotExist)
 	r, err := f.Open("d/a")
-	ok(t, err)
-	ok(t, r.Sync())
-	has(t, r, "abc")
-	ok(t, errors.Join(h.Close(), r.Close()))
+	requireOK(t, err)
+	requireOK(t, r.Sync())
+	requireContent(t, r, "abc")
+	requireOK(t, errors.Join(h.Close(), r.Close()))
 }
 
 func testLock(t *testing.T, f vfs.FS) {
 	l, err := f.Lock("lock")
-	ok(t, err)
+	requireOK(t, err)
 	_, err = f.Lock("lock")
-	is(t, "lock twice", err, vfs.ErrLocked)
+	requireErrorIs(t, "lock twice", err, vfs.ErrLocked)
 	_, err = f.Lock("lock") // a refused attempt does not release it
-	is(t, "lock three times", err, vfs.ErrLocked)
+	requireErrorIs(t, "lock three times", err, vfs.ErrLocked)
 	other, err := f.Lock("other")
-	ok(t, err)
-	ok(t, l.Close())
+	requireOK(t, err)
+	requireOK(t, l.Close())
 	l, err = f.Lock("lock")
-	ok(t, err)
-	ok(t, errors.Join(l.Close(), other.Close()))
+	requireOK(t, err)
+	requireOK(t, errors.Join(l.Close(), other.Close()))
 	_, err = f.Lock("no/lock")
-	is(t, "lock without a directory", err, fs.ErrNotExist)
+	requireErrorIs(t, "lock without a directory", err, fs.ErrNotExist)
 	put(t, f, "full", "kept") // an existing file is locked as it is
 	l, err = f.Lock("full")
-	ok(t, err)
-	ok(t, l.Close())
-	holds(t, f, "full", "kept")
+	requireOK(t, err)
+	requireOK(t, l.Close())
+	requireFileContent(t, f, "full", "kept")
 }
 
 func testSpace(t *testing.T, f vfs.FS) {
 	put(t, f, "a", "x")
 	for _, name := range []string{".", "a"} {
 		free, total, err := f.Space(name)
-		ok(t, err)
+		requireOK(t, err)
 		if free == 0 || free > total {
 			t.Errorf("space of %s: %d of %d", name, free, total)
 		}
 	}
 	_, _, err := f.Space("no")
-	is(t, "space of nothing", err, fs.ErrNotExist)
+	requireErrorIs(t, "space of nothing", err, fs.ErrNotExist)
 }
 
 func testClosed(t *testing.T, f vfs.FS) {
 	h := create(t, f, "a", "abc")
-	ok(t, h.Close())
+	requireOK(t, h.Close())
 	_, err := h.ReadAt(make([]byte, 1), 0)
-	is(t, "read", err, fs.ErrClosed)
+	requireErrorIs(t, "read", err, fs.ErrClosed)
 	_, err = h.WriteAt([]byte("x"), 0)
-	is(t, "write", err, fs.ErrClosed)
+	requireErrorIs(t, "write", err, fs.ErrClosed)
 	_, err = h.Size()
-	is(t, "size", err, fs.ErrClosed)
-	is(t, "sync", h.Sync(), fs.ErrClosed)
-	is(t, "truncate", h.Truncate(0), fs.ErrClosed)
-	is(t, "allocate", h.Allocate(0, 10), fs.ErrClosed)
-	is(t, "close", h.Close(), fs.ErrClosed)
+	requireErrorIs(t, "size", err, fs.ErrClosed)
+	requireErrorIs(t, "sync", h.Sync(), fs.ErrClosed)
+	requireErrorIs(t, "truncate", h.Truncate(0), fs.ErrClosed)
+	requireErrorIs(t, "allocate", h.Allocate(0, 10), fs.ErrClosed)
+	requireErrorIs(t, "close", h.Close(), fs.ErrClosed)
 	h.StartWriteback(0, 1)
 	h.DropCached(0, 1)
-	holds(t, f, "a", "abc")
+	requireFileContent(t, f, "a", "abc")
 }
 
 // testParallel has one writer per block, readers, and names that come and go; blocks must be whole at the end.
@@ -565,11 +565,11 @@ func testParallel(t *testing.T, f vfs.FS) {
 		})
 	}
 	wg.Wait()
-	ok(t, errors.Join(errs...))
-	has(t, h, strings.Repeat(string(rune(rounds)), writers*4096))
-	ok(t, h.Close())
+	requireOK(t, errors.Join(errs...))
+	requireContent(t, h, strings.Repeat(string(rune(rounds)), writers*4096))
+	requireOK(t, h.Close())
 	list, err := f.List(".")
-	ok(t, err)
+	requireOK(t, err)
 	if len(list) != 1 {
 		t.Errorf("left behind: %v", list)
 	}

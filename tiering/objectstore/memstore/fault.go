@@ -85,7 +85,7 @@ type Fault struct {
 	Times int
 }
 
-type armed struct {
+type activeFault struct {
 	Fault
 	hits  int
 	stale map[string]object
@@ -95,7 +95,7 @@ type armed struct {
 func (s *Store) Inject(f Fault) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	a := &armed{Fault: f}
+	a := &activeFault{Fault: f}
 	if f.Kind == StaleList {
 		a.stale = maps.Clone(s.objects)
 	}
@@ -123,8 +123,8 @@ func (s *Store) Reveal() {
 	}
 }
 
-// pick returns the fault for a request, if any. Called with mu held.
-func (s *Store) pick(op Op, key string) *armed {
+// matchFault returns the fault for a request, if any. Called with mu held.
+func (s *Store) matchFault(op Op, key string) *activeFault {
 	for _, f := range s.faults {
 		if f.Op != Any && f.Op != op || !strings.HasPrefix(key, f.Prefix) || f.Times > 0 && f.hits == f.Skip+f.Times {
 			continue
@@ -137,43 +137,43 @@ func (s *Store) pick(op Op, key string) *armed {
 	return nil
 }
 
-func (a *armed) kind() FaultKind {
+func (a *activeFault) kind() FaultKind {
 	if a == nil {
 		return 0
 	}
 	return a.Kind
 }
 
-func (a *armed) snapshot(now map[string]object) map[string]object {
+func (a *activeFault) snapshot(now map[string]object) map[string]object {
 	if a.kind() == StaleList {
 		return a.stale
 	}
 	return now
 }
 
-func answer(op Op, key string, kind error, status int, code string) error {
+func responseError(op Op, key string, kind error, status int, code string) error {
 	return &objectstore.Error{Op: string(op), Key: key, Kind: kind, Status: status, Code: code, RequestID: "mem"}
 }
 
-// refuse returns the error of a fault that rejects the request.
-func (a *armed) refuse(op Op, key string) error {
+// rejection returns the error of a fault that rejects the request.
+func (a *activeFault) rejection(op Op, key string) error {
 	switch a.kind() {
 	case Throttle503:
-		return answer(op, key, objectstore.ErrThrottled, 503, "SlowDown")
+		return responseError(op, key, objectstore.ErrThrottled, 503, "SlowDown")
 	case Internal500:
-		return answer(op, key, objectstore.ErrUnavailable, 500, "InternalError")
+		return responseError(op, key, objectstore.ErrUnavailable, 500, "InternalError")
 	case Denied403:
-		return answer(op, key, objectstore.ErrDenied, 403, "AccessDenied")
+		return responseError(op, key, objectstore.ErrDenied, 403, "AccessDenied")
 	case Expired403:
-		return answer(op, key, objectstore.ErrDenied, 403, objectstore.CodeExpiredToken)
+		return responseError(op, key, objectstore.ErrDenied, 403, objectstore.CodeExpiredToken)
 	case Invalid400:
-		return answer(op, key, objectstore.ErrInvalid, 400, "InvalidStorageClass")
+		return responseError(op, key, objectstore.ErrInvalid, 400, "InvalidStorageClass")
 	case Archived:
-		return answer(op, key, objectstore.ErrDenied, 403, objectstore.CodeArchived)
+		return responseError(op, key, objectstore.ErrDenied, 403, objectstore.CodeArchived)
 	case Conflict409:
-		return answer(op, key, objectstore.ErrUnavailable, 409, "ConditionalRequestConflict")
+		return responseError(op, key, objectstore.ErrUnavailable, 409, "ConditionalRequestConflict")
 	case Precondition412:
-		return answer(op, key, objectstore.ErrExists, 412, "PreconditionFailed")
+		return responseError(op, key, objectstore.ErrExists, 412, "PreconditionFailed")
 	}
 	return nil
 }

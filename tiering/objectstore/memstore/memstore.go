@@ -45,7 +45,7 @@ type Store struct {
 	uploads map[string]*parts
 	bytes   int64
 	etag    int
-	faults  []*armed
+	faults  []*activeFault
 	skew    time.Duration
 	calls   map[Op]int
 	rules   objectstore.Rules
@@ -110,7 +110,7 @@ func (s *Store) SetRules(r objectstore.Rules) {
 
 // Rules implements objectstore.Prober.
 func (s *Store) Rules(ctx context.Context, prefix string) (objectstore.Rules, error) {
-	if _, err := s.begin(ctx, Rules, prefix); err != nil {
+	if _, err := s.beginRequest(ctx, Rules, prefix); err != nil {
 		return objectstore.Rules{}, err
 	}
 	s.mu.Lock()
@@ -120,16 +120,16 @@ func (s *Store) Rules(ctx context.Context, prefix string) (objectstore.Rules, er
 
 // PutDamaged implements objectstore.Prober. Only a store with the fault WrongBody takes it.
 func (s *Store) PutDamaged(ctx context.Context, key string) error {
-	fault, err := s.begin(ctx, Put, key)
+	fault, err := s.beginRequest(ctx, Put, key)
 	if err != nil {
 		return err
 	}
 	if fault.kind() != WrongBody {
-		return answer(Put, key, objectstore.ErrCorrupt, 400, "BadDigest")
+		return responseError(Put, key, objectstore.ErrCorrupt, 400, "BadDigest")
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	_, err = s.store(Put, key, []byte("damaged"), objectstore.Checksum{}, objectstore.PutOptions{}, nil)
+	_, err = s.storeObject(Put, key, []byte("damaged"), objectstore.Checksum{}, objectstore.PutOptions{}, nil)
 	return err
 }
 
@@ -147,12 +147,12 @@ func (s *Store) Damage(key string, off int64) bool {
 	return true
 }
 
-// begin applies latency and any fault that prevents the request.
-func (s *Store) begin(ctx context.Context, op Op, key string) (*armed, error) {
+// beginRequest applies latency and any fault that prevents the request.
+func (s *Store) beginRequest(ctx context.Context, op Op, key string) (*activeFault, error) {
 	s.mu.Lock()
 	s.calls[op]++
 	s.calls[Any]++
-	fault := s.pick(op, key)
+	fault := s.matchFault(op, key)
 	gone, skew := s.gone, s.skew
 	s.mu.Unlock()
 	if s.cfg.Latency > 0 {
@@ -166,20 +166,20 @@ func (s *Store) begin(ctx context.Context, op Op, key string) (*armed, error) {
 	if ctx.Err() != nil {
 		return nil, objectstore.Fail(string(op), key, objectstore.ErrUnavailable, context.Cause(ctx))
 	}
-	if err := fault.refuse(op, key); err != nil {
+	if err := fault.rejection(op, key); err != nil {
 		return nil, err
 	}
 	if skew.Abs() > maxSkew {
-		return nil, answer(op, key, objectstore.ErrDenied, 403, objectstore.CodeClockSkew)
+		return nil, responseError(op, key, objectstore.ErrDenied, 403, objectstore.CodeClockSkew)
 	}
 	if gone {
-		return nil, answer(op, key, objectstore.ErrNoBucket, 404, "NoSuchBucket")
+		return nil, responseError(op, key, objectstore.ErrNoBucket, 404, "NoSuchBucket")
 	}
 	return fault, nil
 }
 
-// reply returns an error if a fault loses or stalls the response.
-func (s *Store) reply(ctx context.Context, fault *armed, op Op, key string) error {
+// deliverResponse returns an error if a fault loses or stalls the response.
+func (s *Store) deliverResponse(ctx context.Context, fault *activeFault, op Op, key string) error {
 	switch fault.kind() {
 	case LostReply:
 		return objectstore.Fail(string(op), key, objectstore.ErrUnavailable, io.ErrUnexpectedEOF)
@@ -190,8 +190,8 @@ func (s *Store) reply(ctx context.Context, fault *armed, op Op, key string) erro
 	return nil
 }
 
-// receive reads a content into memory and checks it.
-func receive(ctx context.Context, op Op, key string, c objectstore.Content) ([]byte, error) {
+// readContent reads a content into memory and checks it.
+func readContent(ctx context.Context, op Op, key string, c objectstore.Content) ([]byte, error) {
 	data := make([]byte, 0, c.Size)
 	err := c.Check(ctx, func(p []byte) { data = append(data, p...) })
 	if err != nil {
@@ -204,10 +204,10 @@ func receive(ctx context.Context, op Op, key string, c objectstore.Content) ([]b
 	return data, nil
 }
 
-// store makes an object visible. Under mu.
-func (s *Store) store(op Op, key string, data []byte, sum objectstore.Checksum, opts objectstore.PutOptions, fault *armed) (objectstore.Info, error) {
+// storeObject makes an object visible. Under mu.
+func (s *Store) storeObject(op Op, key string, data []byte, sum objectstore.Checksum, opts objectstore.PutOptions, fault *activeFault) (objectstore.Info, error) {
 	if _, there := s.objects[key]; there && opts.IfAbsent && fault.kind() != Unconditional {
-		return objectstore.Info{}, answer(op, key, objectstore.ErrExists, 412, "PreconditionFailed")
+		return objectstore.Info{}, responseError(op, key, objectstore.ErrExists, 412, "PreconditionFailed")
 	}
 	if err := s.charge(op, key, int64(len(data)-len(s.objects[key].data))); err != nil {
 		return objectstore.Info{}, err
@@ -241,19 +241,19 @@ func (s *Store) Put(ctx context.Context, key string, c objectstore.Content, opts
 	if err := objectstore.CheckPut(key, c); err != nil {
 		return objectstore.Info{}, err
 	}
-	fault, err := s.begin(ctx, Put, key)
+	fault, err := s.beginRequest(ctx, Put, key)
 	if err != nil {
 		return objectstore.Info{}, err
 	}
-	data, err := receive(ctx, Put, key, c)
+	data, err := readContent(ctx, Put, key, c)
 	if err != nil {
 		return objectstore.Info{}, err
 	}
 	s.mu.Lock()
-	info, err := s.store(Put, key, data, objectstore.FullSum(c.CRC32C), opts, fault)
+	info, err := s.storeObject(Put, key, data, objectstore.FullSum(c.CRC32C), opts, fault)
 	s.mu.Unlock()
 	if err == nil {
-		err = s.reply(ctx, fault, Put, key)
+		err = s.deliverResponse(ctx, fault, Put, key)
 	}
 	if err != nil {
 		return objectstore.Info{}, err
@@ -261,13 +261,13 @@ func (s *Store) Put(ctx context.Context, key string, c objectstore.Content, opts
 	return objectstore.Confirm(ctx, s, "put", objectstore.WantContent(c), info)
 }
 
-// object returns an object unless it is missing or hidden. It takes mu.
-func (s *Store) object(op Op, key string) (object, error) {
+// visibleObject returns an object unless it is missing or hidden. It takes mu.
+func (s *Store) visibleObject(op Op, key string) (object, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	o, ok := s.objects[key]
 	if !ok || o.hidden {
-		return object{}, answer(op, key, objectstore.ErrNotFound, 404, "NoSuchKey")
+		return object{}, responseError(op, key, objectstore.ErrNotFound, 404, "NoSuchKey")
 	}
 	return o, nil
 }
@@ -277,11 +277,11 @@ func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.Re
 	if err := objectstore.CheckRange(key, r); err != nil {
 		return nil, objectstore.Info{}, err
 	}
-	fault, err := s.begin(ctx, Get, key)
+	fault, err := s.beginRequest(ctx, Get, key)
 	if err != nil {
 		return nil, objectstore.Info{}, err
 	}
-	o, err := s.object(Get, key)
+	o, err := s.visibleObject(Get, key)
 	if err != nil {
 		return nil, objectstore.Info{}, err
 	}
@@ -290,7 +290,7 @@ func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.Re
 		return nil, objectstore.Info{}, err
 	}
 	if fault.kind() == LostReply {
-		return nil, objectstore.Info{}, s.reply(ctx, fault, Get, key)
+		return nil, objectstore.Info{}, s.deliverResponse(ctx, fault, Get, key)
 	}
 	st := &stream{ctx: ctx, data: o.data[r.Offset : r.Offset+n]}
 	switch fault.kind() {
@@ -336,13 +336,13 @@ func (s *Store) Head(ctx context.Context, key string) (objectstore.Info, error) 
 	if err := objectstore.CheckKey("head", key); err != nil {
 		return objectstore.Info{}, err
 	}
-	fault, err := s.begin(ctx, Head, key)
+	fault, err := s.beginRequest(ctx, Head, key)
 	if err != nil {
 		return objectstore.Info{}, err
 	}
-	o, err := s.object(Head, key)
+	o, err := s.visibleObject(Head, key)
 	if err == nil {
-		err = s.reply(ctx, fault, Head, key)
+		err = s.deliverResponse(ctx, fault, Head, key)
 	}
 	return o.info, err
 }
@@ -353,7 +353,7 @@ func (s *Store) List(ctx context.Context, prefix, after string, limit int) (obje
 	if err != nil {
 		return objectstore.Page{}, err
 	}
-	fault, err := s.begin(ctx, List, prefix)
+	fault, err := s.beginRequest(ctx, List, prefix)
 	if err != nil {
 		return objectstore.Page{}, err
 	}
@@ -372,7 +372,7 @@ func (s *Store) List(ctx context.Context, prefix, after string, limit int) (obje
 		page.Objects = append(page.Objects, objectstore.Info{Key: key, Size: o.info.Size, Modified: o.info.Modified})
 	}
 	s.mu.Unlock()
-	return page, s.reply(ctx, fault, List, prefix)
+	return page, s.deliverResponse(ctx, fault, List, prefix)
 }
 
 // Delete implements objectstore.Bucket.
@@ -381,21 +381,21 @@ func (s *Store) Delete(ctx context.Context, keys []string) []error {
 	if !ok || len(keys) == 0 {
 		return errs
 	}
-	fault, err := s.begin(ctx, Delete, keys[0])
+	fault, err := s.beginRequest(ctx, Delete, keys[0])
 	if err == nil {
 		s.mu.Lock()
 		for i, key := range keys {
 			switch {
 			case fault.kind() == DeleteNothing:
 			case fault.kind() == DeleteSome && i%2 == 1:
-				errs[i] = answer(Delete, key, objectstore.ErrUnavailable, 200, "InternalError")
+				errs[i] = responseError(Delete, key, objectstore.ErrUnavailable, 200, "InternalError")
 			default:
 				s.bytes -= int64(len(s.objects[key].data))
 				delete(s.objects, key)
 			}
 		}
 		s.mu.Unlock()
-		err = s.reply(ctx, fault, Delete, keys[0])
+		err = s.deliverResponse(ctx, fault, Delete, keys[0])
 	}
 	if err != nil {
 		for i := range errs {

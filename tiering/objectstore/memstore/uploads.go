@@ -22,7 +22,7 @@ func (s *Store) StartUpload(ctx context.Context, key string, _ objectstore.PutOp
 	if err := objectstore.CheckKey("start upload", key); err != nil {
 		return nil, err
 	}
-	fault, err := s.begin(ctx, Start, key)
+	fault, err := s.beginRequest(ctx, Start, key)
 	if err != nil {
 		return nil, err
 	}
@@ -31,7 +31,7 @@ func (s *Store) StartUpload(ctx context.Context, key string, _ objectstore.PutOp
 	u := &upload{s: s, key: key, id: fmt.Sprintf("upload-%06d", s.etag)}
 	s.uploads[u.id] = &parts{key: key, at: time.Now().Add(s.skew), parts: map[int]part{}}
 	s.mu.Unlock()
-	if err := s.reply(ctx, fault, Start, key); err != nil {
+	if err := s.deliverResponse(ctx, fault, Start, key); err != nil {
 		return nil, err
 	}
 	return u, nil
@@ -48,7 +48,7 @@ func (s *Store) ListUploads(ctx context.Context, prefix, after string, limit int
 	if err != nil {
 		return objectstore.UploadPage{}, err
 	}
-	fault, err := s.begin(ctx, Uploads, prefix)
+	fault, err := s.beginRequest(ctx, Uploads, prefix)
 	if err != nil {
 		return objectstore.UploadPage{}, err
 	}
@@ -58,7 +58,7 @@ func (s *Store) ListUploads(ctx context.Context, prefix, after string, limit int
 		all = append(all, objectstore.UploadInfo{Key: p.key, ID: id, Started: p.at})
 	}
 	s.mu.Unlock()
-	return objectstore.PageOfUploads(all, prefix, after, limit), s.reply(ctx, fault, Uploads, prefix)
+	return objectstore.PageOfUploads(all, prefix, after, limit), s.deliverResponse(ctx, fault, Uploads, prefix)
 }
 
 // Key implements objectstore.Upload.
@@ -67,11 +67,11 @@ func (u *upload) Key() string { return u.key }
 // ID implements objectstore.Upload.
 func (u *upload) ID() string { return u.id }
 
-// find returns the upload's parts. Under mu.
-func (u *upload) find(op Op) (*parts, error) {
+// findParts returns the upload's parts. Under mu.
+func (u *upload) findParts(op Op) (*parts, error) {
 	p, ok := u.s.uploads[u.id]
 	if !ok || p.key != u.key {
-		return nil, answer(op, u.key, objectstore.ErrNoUpload, 404, "NoSuchUpload")
+		return nil, responseError(op, u.key, objectstore.ErrNoUpload, 404, "NoSuchUpload")
 	}
 	return p, nil
 }
@@ -81,26 +81,26 @@ func (u *upload) PutPart(ctx context.Context, number int, c objectstore.Content)
 	if err := objectstore.CheckPart(u.key, number, c); err != nil {
 		return objectstore.Part{}, err
 	}
-	fault, err := u.s.begin(ctx, PutPart, u.key)
+	fault, err := u.s.beginRequest(ctx, PutPart, u.key)
 	if err != nil {
 		return objectstore.Part{}, err
 	}
-	data, err := receive(ctx, PutPart, u.key, c)
+	data, err := readContent(ctx, PutPart, u.key, c)
 	if err != nil {
 		return objectstore.Part{}, err
 	}
 	u.s.mu.Lock()
-	p, err := u.keep(number, data, c)
+	p, err := u.storePart(number, data, c)
 	u.s.mu.Unlock()
 	if err == nil {
-		err = u.s.reply(ctx, fault, PutPart, u.key)
+		err = u.s.deliverResponse(ctx, fault, PutPart, u.key)
 	}
 	return p, err
 }
 
-// keep stores a part. Under mu.
-func (u *upload) keep(number int, data []byte, c objectstore.Content) (objectstore.Part, error) {
-	up, err := u.find(PutPart)
+// storePart stores a part. Under mu.
+func (u *upload) storePart(number int, data []byte, c objectstore.Content) (objectstore.Part, error) {
+	up, err := u.findParts(PutPart)
 	if err != nil {
 		return objectstore.Part{}, err
 	}
@@ -118,12 +118,12 @@ func (u *upload) keep(number int, data []byte, c objectstore.Content) (objectsto
 
 // Parts implements objectstore.Upload.
 func (u *upload) Parts(ctx context.Context) ([]objectstore.Part, error) {
-	fault, err := u.s.begin(ctx, Parts, u.key)
+	fault, err := u.s.beginRequest(ctx, Parts, u.key)
 	if err != nil {
 		return nil, err
 	}
 	u.s.mu.Lock()
-	up, err := u.find(Parts)
+	up, err := u.findParts(Parts)
 	var out []objectstore.Part
 	if err == nil {
 		for _, n := range slices.Sorted(maps.Keys(up.parts)) {
@@ -132,7 +132,7 @@ func (u *upload) Parts(ctx context.Context) ([]objectstore.Part, error) {
 	}
 	u.s.mu.Unlock()
 	if err == nil {
-		err = u.s.reply(ctx, fault, Parts, u.key)
+		err = u.s.deliverResponse(ctx, fault, Parts, u.key)
 	}
 	return out, err
 }
@@ -142,7 +142,7 @@ func (u *upload) Complete(ctx context.Context, list []objectstore.Part, opts obj
 	if err := objectstore.CheckComplete(u.key, list); err != nil {
 		return objectstore.Info{}, err
 	}
-	fault, err := u.s.begin(ctx, Complete, u.key)
+	fault, err := u.s.beginRequest(ctx, Complete, u.key)
 	if err != nil {
 		return objectstore.Info{}, err
 	}
@@ -153,7 +153,7 @@ func (u *upload) Complete(ctx context.Context, list []objectstore.Part, opts obj
 	}
 	u.s.mu.Unlock()
 	if err == nil {
-		err = u.s.reply(ctx, fault, Complete, u.key)
+		err = u.s.deliverResponse(ctx, fault, Complete, u.key)
 	}
 	if err != nil {
 		return objectstore.Info{}, err
@@ -166,8 +166,8 @@ func (u *upload) Complete(ctx context.Context, list []objectstore.Part, opts obj
 }
 
 // complete makes the object. Under mu.
-func (u *upload) complete(list []objectstore.Part, opts objectstore.PutOptions, fault *armed) (objectstore.Info, error) {
-	up, err := u.find(Complete)
+func (u *upload) complete(list []objectstore.Part, opts objectstore.PutOptions, fault *activeFault) (objectstore.Info, error) {
+	up, err := u.findParts(Complete)
 	if err != nil {
 		return objectstore.Info{}, err
 	}
@@ -175,16 +175,16 @@ func (u *upload) complete(list []objectstore.Part, opts objectstore.PutOptions, 
 	for i, p := range list {
 		have, ok := up.parts[p.Number]
 		if !ok || have.p.Tag != p.Tag {
-			return objectstore.Info{}, answer(Complete, u.key, objectstore.ErrInvalid, 400, "InvalidPart")
+			return objectstore.Info{}, responseError(Complete, u.key, objectstore.ErrInvalid, 400, "InvalidPart")
 		}
 		if i < len(list)-1 && int64(len(have.data)) < u.s.cfg.MinPart {
-			return objectstore.Info{}, answer(Complete, u.key, objectstore.ErrInvalid, 400, "EntityTooSmall")
+			return objectstore.Info{}, responseError(Complete, u.key, objectstore.ErrInvalid, 400, "EntityTooSmall")
 		}
 		data = append(data, have.data...)
 		sums = binary.BigEndian.AppendUint32(sums, crc32.Checksum(have.data, crc32.MakeTable(crc32.Castagnoli)))
 	}
 	sum := objectstore.Checksum{Kind: objectstore.Composite, CRC32C: crc32.Checksum(sums, crc32.MakeTable(crc32.Castagnoli)), Parts: len(list)}
-	info, err := u.s.store(Complete, u.key, data, sum, opts, fault)
+	info, err := u.s.storeObject(Complete, u.key, data, sum, opts, fault)
 	if err == nil {
 		u.drop(up)
 	}
@@ -201,14 +201,14 @@ func (u *upload) drop(up *parts) {
 
 // Abort implements objectstore.Upload.
 func (u *upload) Abort(ctx context.Context) error {
-	fault, err := u.s.begin(ctx, Abort, u.key)
+	fault, err := u.s.beginRequest(ctx, Abort, u.key)
 	if err != nil {
 		return err
 	}
 	u.s.mu.Lock()
-	if up, err := u.find(Abort); err == nil {
+	if up, err := u.findParts(Abort); err == nil {
 		u.drop(up)
 	}
 	u.s.mu.Unlock()
-	return u.s.reply(ctx, fault, Abort, u.key)
+	return u.s.deliverResponse(ctx, fault, Abort, u.key)
 }

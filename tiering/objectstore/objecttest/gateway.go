@@ -25,12 +25,12 @@ type Gateway struct {
 	process        *os.Process
 }
 
-// program locates a server through the environment variable or the repository's .tools directory.
-func program(t testing.TB, name, variable string) (path string, found bool) {
+// findServerBinary locates a server through the environment variable or the repository's .tools directory.
+func findServerBinary(t testing.TB, name, variable string) (path string, found bool) {
 	t.Helper()
 	if path = os.Getenv(variable); path == "" {
 		dir, err := os.Getwd()
-		ok(t, err)
+		requireOK(t, err)
 		for ; dir != filepath.Dir(dir); dir = filepath.Dir(dir) {
 			if _, err := os.Stat(filepath.Join(dir, "go.mod")); err == nil {
 				break
@@ -45,7 +45,7 @@ func program(t testing.TB, name, variable string) (path string, found bool) {
 // StartGateway starts a server for the duration of the test. The temporary directory must support extended attributes.
 func StartGateway(t testing.TB) *Gateway {
 	t.Helper()
-	path, found := program(t, "versitygw", "MALACHI_TEST_VERSITYGW")
+	path, found := findServerBinary(t, "versitygw", "MALACHI_TEST_VERSITYGW")
 	if !found {
 		text := fmt.Sprintf("no S3 server at %s: `make .tools/versitygw` installs it (about two minutes), or MALACHI_TEST_VERSITYGW names one", path)
 		if os.Getenv("CI") == "true" && !testing.Short() { // CI must not skip these tests
@@ -53,7 +53,7 @@ func StartGateway(t testing.TB) *Gateway {
 		}
 		t.Skip(text)
 	}
-	return started(t, func(g *Gateway, addr string) *exec.Cmd {
+	return startWithRetry(t, func(g *Gateway, addr string) *exec.Cmd {
 		cmd := exec.Command(path, "--port", addr, "--quiet", "--keep-alive", "--region", g.Region, "posix", g.dir)
 		cmd.Env = append(os.Environ(), "ROOT_ACCESS_KEY="+g.Access, "ROOT_SECRET_KEY="+g.Secret)
 		return cmd
@@ -63,18 +63,18 @@ func StartGateway(t testing.TB) *Gateway {
 // StartMinIO is StartGateway with MinIO, whose on-disk format does not support Damage.
 func StartMinIO(t testing.TB) *Gateway {
 	t.Helper()
-	path, found := program(t, "minio", "MALACHI_TEST_MINIO")
+	path, found := findServerBinary(t, "minio", "MALACHI_TEST_MINIO")
 	if !found {
 		t.Skipf("NO MINIO IS TRIED: there is none at %s; `make .tools/minio` installs it, or MALACHI_TEST_MINIO names one", path)
 	}
-	return started(t, func(g *Gateway, addr string) *exec.Cmd {
+	return startWithRetry(t, func(g *Gateway, addr string) *exec.Cmd {
 		cmd := exec.Command(path, "server", g.dir, "--address", addr, "--quiet")
 		cmd.Env = append(os.Environ(), "MINIO_ROOT_USER="+g.Access, "MINIO_ROOT_PASSWORD="+g.Secret, "MINIO_REGION="+g.Region, "MINIO_UPDATE=off", "MINIO_BROWSER=off")
 		return cmd
 	})
 }
 
-func started(t testing.TB, command func(g *Gateway, addr string) *exec.Cmd) *Gateway {
+func startWithRetry(t testing.TB, command func(g *Gateway, addr string) *exec.Cmd) *Gateway {
 	t.Helper()
 	g := &Gateway{Access: "malachi-test", Secret: "not-a-secret-of-anyone", Region: "us-east-1", dir: t.TempDir()}
 	for range 3 { // another process may take the port before the server binds it
@@ -88,13 +88,13 @@ func started(t testing.TB, command func(g *Gateway, addr string) *exec.Cmd) *Gat
 
 func (g *Gateway) start(t testing.TB, command func(g *Gateway, addr string) *exec.Cmd) bool {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	ok(t, err)
+	requireOK(t, err)
 	addr := l.Addr().String()
-	ok(t, l.Close())
+	requireOK(t, l.Close())
 	cmd := command(g, addr)
 	var out strings.Builder
 	cmd.Stdout, cmd.Stderr = &out, &out
-	ok(t, cmd.Start())
+	requireOK(t, cmd.Start())
 	ended := make(chan struct{})
 	go func() { _ = cmd.Wait(); close(ended) }()
 	stop := func() { // a graceful stop would wait for idle connections
@@ -102,7 +102,7 @@ func (g *Gateway) start(t testing.TB, command func(g *Gateway, addr string) *exe
 		<-ended
 	}
 	g.URL, g.process = "http://"+addr, cmd.Process
-	if g.answers(t, ended) {
+	if g.waitUntilReady(t, ended) {
 		t.Cleanup(stop)
 		return true
 	}
@@ -111,12 +111,12 @@ func (g *Gateway) start(t testing.TB, command func(g *Gateway, addr string) *exe
 	return false
 }
 
-// answers waits until the server speaks HTTP.
-func (g *Gateway) answers(t testing.TB, ended <-chan struct{}) bool {
+// waitUntilReady waits until the server speaks HTTP.
+func (g *Gateway) waitUntilReady(t testing.TB, ended <-chan struct{}) bool {
 	deadline := time.After(20 * time.Second)
 	for {
 		req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, g.URL, nil)
-		ok(t, err)
+		requireOK(t, err)
 		if resp, err := http.DefaultClient.Do(req); err == nil {
 			_ = resp.Body.Close()
 			if resp.StatusCode != http.StatusServiceUnavailable { // 503 means still starting
@@ -137,15 +137,15 @@ func (g *Gateway) answers(t testing.TB, ended <-chan struct{}) bool {
 func (g *Gateway) Bucket(t testing.TB) string {
 	t.Helper()
 	name := fmt.Sprintf("bucket-%d", g.buckets.Add(1))
-	ok(t, os.Mkdir(filepath.Join(g.dir, name), 0o755))
+	requireOK(t, os.Mkdir(filepath.Join(g.dir, name), 0o755))
 	return name
 }
 
 // Pause stops the server in the middle of whatever it does, until the returned function is called: an outage in which connections hang.
 func (g *Gateway) Pause(t testing.TB) (resume func()) {
 	t.Helper()
-	ok(t, g.process.Signal(syscall.SIGSTOP))
-	return func() { ok(t, g.process.Signal(syscall.SIGCONT)) }
+	requireOK(t, g.process.Signal(syscall.SIGSTOP))
+	return func() { requireOK(t, g.process.Signal(syscall.SIGCONT)) }
 }
 
 // BucketURL makes an empty bucket and returns its URL, for programs that have the keys in their environment (Environment).
@@ -164,11 +164,11 @@ func (g *Gateway) Environment(t *testing.T) {
 func (g *Gateway) Damage(t testing.TB, bucket, key string, off int64) {
 	t.Helper()
 	f, err := os.OpenFile(filepath.Join(g.dir, bucket, key), os.O_RDWR, 0)
-	ok(t, err)
+	requireOK(t, err)
 	b := make([]byte, 1)
 	_, err = f.ReadAt(b, off)
-	ok(t, err)
+	requireOK(t, err)
 	b[0] ^= 0x40
 	_, err = f.WriteAt(b, off)
-	ok(t, errors.Join(err, f.Close()))
+	requireOK(t, errors.Join(err, f.Close()))
 }

@@ -29,25 +29,25 @@ type Driver struct {
 	NoUploadLists bool
 }
 
-// listless is the bucket of a store with NoUploadLists.
-type listless struct{ objectstore.Bucket }
+// noUploadListBucket is the bucket of a store with NoUploadLists.
+type noUploadListBucket struct{ objectstore.Bucket }
 
 func (d Driver) open(t *testing.T) objectstore.Bucket {
 	b, _ := d.Open(t)
 	if d.NoUploadLists {
-		return listless{b}
+		return noUploadListBucket{b}
 	}
 	return b
 }
 
-// noUploads fails if there are unfinished uploads.
-func noUploads(t *testing.T, b objectstore.Bucket) {
+// requireNoUploads fails if there are unfinished uploads.
+func requireNoUploads(t *testing.T, b objectstore.Bucket) {
 	t.Helper()
-	if _, untold := b.(listless); untold {
+	if _, untold := b.(noUploadListBucket); untold {
 		return
 	}
-	page, err := b.ListUploads(within(t), "", "", 0)
-	ok(t, err)
+	page, err := b.ListUploads(testContext(t), "", "", 0)
+	requireOK(t, err)
 	if len(page.Uploads) != 0 {
 		t.Errorf("uploads left: %+v", page.Uploads)
 	}
@@ -65,7 +65,7 @@ func Run(t *testing.T, d Driver) {
 		{"Replace", testReplace},
 		{"IfAbsent", testIfAbsent},
 		{"IfAbsentRace", testIfAbsentRace},
-		{"PutLies", testPutLies},
+		{"PutLies", testPutMismatch},
 		{"SourceFails", testSourceFails},
 		{"NotFound", testNotFound},
 		{"Invalid", testInvalid},
@@ -84,7 +84,7 @@ func Run(t *testing.T, d Driver) {
 		{"ListUploads", testListUploads},
 		{"SendSmall", testSendSmall},
 		{"Parallel", testParallel},
-		{"Under", testUnder},
+		{"Under", testPrefixIsolation},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			c.test(t, d.open(t))
@@ -104,20 +104,20 @@ func Run(t *testing.T, d Driver) {
 // limit is how long a test may take; a driver that hangs fails and does not stop the run.
 const limit = 60 * time.Second
 
-func within(t testing.TB) context.Context {
+func testContext(t testing.TB) context.Context {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(t.Context()), limit)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-func ok(t testing.TB, err error) {
+func requireOK(t testing.TB, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatalf("unexpected: %v", err)
 	}
 }
 
-func is(t testing.TB, what string, err, want error) {
+func requireErrorIs(t testing.TB, what string, err, want error) {
 	t.Helper()
 	if !errors.Is(err, want) {
 		t.Errorf("%s: got %v, want %v", what, err, want)
@@ -137,31 +137,31 @@ func Bytes(n int) []byte {
 
 func put(t testing.TB, b objectstore.Bucket, key string, data []byte) objectstore.Info {
 	t.Helper()
-	info, err := b.Put(within(t), key, objectstore.ContentOf(data), objectstore.PutOptions{})
-	ok(t, err)
+	info, err := b.Put(testContext(t), key, objectstore.ContentOf(data), objectstore.PutOptions{})
+	requireOK(t, err)
 	return info
 }
 
 func get(t testing.TB, b objectstore.Bucket, key string, r objectstore.Range) []byte {
 	t.Helper()
-	rc, _, err := b.Get(within(t), key, r)
-	ok(t, err)
+	rc, _, err := b.Get(testContext(t), key, r)
+	requireOK(t, err)
 	data, err := io.ReadAll(rc)
-	ok(t, errors.Join(err, rc.Close()))
+	requireOK(t, errors.Join(err, rc.Close()))
 	return data
 }
 
-func equal(t testing.TB, what string, got, want []byte) {
+func requireEqual(t testing.TB, what string, got, want []byte) {
 	t.Helper()
 	if !bytes.Equal(got, want) {
 		t.Errorf("%s: got %d bytes that differ from the %d put", what, len(got), len(want))
 	}
 }
 
-func absent(t testing.TB, b objectstore.Bucket, key string) {
+func requireAbsent(t testing.TB, b objectstore.Bucket, key string) {
 	t.Helper()
-	_, err := b.Head(within(t), key)
-	is(t, "head of "+key, err, objectstore.ErrNotFound)
+	_, err := b.Head(testContext(t), key)
+	requireErrorIs(t, "head of "+key, err, objectstore.ErrNotFound)
 }
 
 func testRoundTrip(t *testing.T, b objectstore.Bucket) {
@@ -170,31 +170,31 @@ func testRoundTrip(t *testing.T, b objectstore.Bucket) {
 	if info.Key != "cluster/v1/0-1.seg" || info.Size != int64(len(data)) {
 		t.Errorf("put says %+v", info)
 	}
-	head, err := b.Head(within(t), "cluster/v1/0-1.seg")
-	ok(t, err)
+	head, err := b.Head(testContext(t), "cluster/v1/0-1.seg")
+	requireOK(t, err)
 	if head.Key != info.Key || head.Size != info.Size {
 		t.Errorf("head says %+v, put said %+v", head, info)
 	}
 	if c := objectstore.ContentOf(data); head.Sum.Kind == objectstore.Full && head.Sum.CRC32C != c.CRC32C {
 		t.Errorf("the store keeps CRC32C %08x, put was %08x", head.Sum.CRC32C, c.CRC32C)
 	}
-	equal(t, "get", get(t, b, info.Key, objectstore.Whole), data)
-	_, err = objectstore.Verify(within(t), b, info.Key, objectstore.WantContent(objectstore.ContentOf(data)))
-	ok(t, err)
-	_, err = objectstore.Verify(within(t), b, info.Key, objectstore.WantContent(objectstore.ContentOf(Bytes(300_001)[:300_000])))
-	is(t, "settle with other bytes", err, objectstore.ErrCorrupt)
+	requireEqual(t, "get", get(t, b, info.Key, objectstore.Whole), data)
+	_, err = objectstore.Verify(testContext(t), b, info.Key, objectstore.WantContent(objectstore.ContentOf(data)))
+	requireOK(t, err)
+	_, err = objectstore.Verify(testContext(t), b, info.Key, objectstore.WantContent(objectstore.ContentOf(Bytes(300_001)[:300_000])))
+	requireErrorIs(t, "settle with other bytes", err, objectstore.ErrCorrupt)
 }
 
 func testEmpty(t *testing.T, b objectstore.Bucket) {
 	put(t, b, "empty", nil)
-	info, err := b.Head(within(t), "empty")
-	ok(t, err)
+	info, err := b.Head(testContext(t), "empty")
+	requireOK(t, err)
 	if info.Size != 0 {
 		t.Errorf("head says %d bytes", info.Size)
 	}
-	equal(t, "get", get(t, b, "empty", objectstore.Whole), nil)
-	_, _, err = b.Get(within(t), "empty", objectstore.Range{Offset: 0, Length: 1})
-	is(t, "a byte of nothing", err, objectstore.ErrRange)
+	requireEqual(t, "get", get(t, b, "empty", objectstore.Whole), nil)
+	_, _, err = b.Get(testContext(t), "empty", objectstore.Range{Offset: 0, Length: 1})
+	requireErrorIs(t, "a byte of nothing", err, objectstore.ErrRange)
 }
 
 func testRanges(t *testing.T, b objectstore.Bucket) {
@@ -205,26 +205,26 @@ func testRanges(t *testing.T, b objectstore.Bucket) {
 		if r.Length >= 0 {
 			end = r.Offset + r.Length
 		}
-		rc, info, err := b.Get(within(t), "o", r)
-		ok(t, err)
+		rc, info, err := b.Get(testContext(t), "o", r)
+		requireOK(t, err)
 		if info.Size != int64(len(data)) || info.Key != "o" {
 			t.Errorf("range %v: described as %+v", r, info)
 		}
 		// The second half of a byte at a time, so that the end is met in small steps too.
 		got, err := io.ReadAll(io.MultiReader(io.LimitReader(rc, 100), iotest.OneByteReader(rc)))
-		ok(t, errors.Join(err, rc.Close()))
-		equal(t, fmt.Sprint(r), got, data[r.Offset:end])
+		requireOK(t, errors.Join(err, rc.Close()))
+		requireEqual(t, fmt.Sprint(r), got, data[r.Offset:end])
 		if n, err := rc.Read(make([]byte, 1)); n != 0 || err == nil {
 			t.Errorf("range %v: read after close gave %d bytes, %v", r, n, err)
 		}
 	}
 	for _, r := range []objectstore.Range{span(100_000, 1), span(99_999, 2), span(200_000, 5), span(100_000, -1), span(300_000, -1)} {
-		_, _, err := b.Get(within(t), "o", r)
-		is(t, fmt.Sprint(r), err, objectstore.ErrRange)
+		_, _, err := b.Get(testContext(t), "o", r)
+		requireErrorIs(t, fmt.Sprint(r), err, objectstore.ErrRange)
 	}
 	for _, r := range []objectstore.Range{span(-1, 1), span(0, 0), span(0, -2), span(1<<62, 1<<62)} {
-		_, _, err := b.Get(within(t), "o", r)
-		is(t, fmt.Sprint(r), err, fault(r))
+		_, _, err := b.Get(testContext(t), "o", r)
+		requireErrorIs(t, fmt.Sprint(r), err, fault(r))
 	}
 }
 
@@ -240,23 +240,23 @@ func fault(r objectstore.Range) error {
 func testReplace(t *testing.T, b objectstore.Bucket) {
 	put(t, b, "o", Bytes(1000))
 	put(t, b, "o", Bytes(70_001))
-	equal(t, "get", get(t, b, "o", objectstore.Whole), Bytes(70_001))
+	requireEqual(t, "get", get(t, b, "o", objectstore.Whole), Bytes(70_001))
 }
 
 var create = objectstore.PutOptions{IfAbsent: true}
 
 func testIfAbsent(t *testing.T, b objectstore.Bucket) {
-	_, err := b.Put(within(t), "owner", objectstore.ContentOf([]byte("first")), create)
-	ok(t, err)
-	_, err = b.Put(within(t), "owner", objectstore.ContentOf([]byte("second")), create)
-	is(t, "second create", err, objectstore.ErrExists)
-	equal(t, "get", get(t, b, "owner", objectstore.Whole), []byte("first"))
-	for _, err := range b.Delete(within(t), []string{"owner"}) {
-		ok(t, err)
+	_, err := b.Put(testContext(t), "owner", objectstore.ContentOf([]byte("first")), create)
+	requireOK(t, err)
+	_, err = b.Put(testContext(t), "owner", objectstore.ContentOf([]byte("second")), create)
+	requireErrorIs(t, "second create", err, objectstore.ErrExists)
+	requireEqual(t, "get", get(t, b, "owner", objectstore.Whole), []byte("first"))
+	for _, err := range b.Delete(testContext(t), []string{"owner"}) {
+		requireOK(t, err)
 	}
-	_, err = b.Put(within(t), "owner", objectstore.ContentOf([]byte("third")), create)
-	ok(t, err)
-	equal(t, "get", get(t, b, "owner", objectstore.Whole), []byte("third"))
+	_, err = b.Put(testContext(t), "owner", objectstore.ContentOf([]byte("third")), create)
+	requireOK(t, err)
+	requireEqual(t, "get", get(t, b, "owner", objectstore.Whole), []byte("third"))
 }
 
 func testIfAbsentRace(t *testing.T, b objectstore.Bucket) {
@@ -267,8 +267,8 @@ func testIfAbsentRace(t *testing.T, b objectstore.Bucket) {
 		for i := range errs {
 			wg.Go(func() {
 				for {
-					_, errs[i] = b.Put(within(t), key, objectstore.ContentOf([]byte(fmt.Sprint(i))), create)
-					if var409(errs[i]) || errors.Is(errs[i], objectstore.ErrUnavailable) { // retry after a conflicting request or a closed idle connection
+					_, errs[i] = b.Put(testContext(t), key, objectstore.ContentOf([]byte(fmt.Sprint(i))), create)
+					if isConflict(errs[i]) || errors.Is(errs[i], objectstore.ErrUnavailable) { // retry after a conflicting request or a closed idle connection
 						continue
 					}
 					return
@@ -285,42 +285,42 @@ func testIfAbsentRace(t *testing.T, b objectstore.Bucket) {
 				winner = i
 				continue
 			}
-			is(t, fmt.Sprintf("creator %d", i), err, objectstore.ErrExists)
+			requireErrorIs(t, fmt.Sprintf("creator %d", i), err, objectstore.ErrExists)
 		}
 		if winner < 0 {
 			t.Fatalf("nobody created %s: %v", key, errs)
 		}
-		equal(t, key, get(t, b, key, objectstore.Whole), []byte(fmt.Sprint(winner)))
+		requireEqual(t, key, get(t, b, key, objectstore.Whole), []byte(fmt.Sprint(winner)))
 	}
 }
 
-func var409(err error) bool {
+func isConflict(err error) bool {
 	var e *objectstore.Error
 	return errors.As(err, &e) && e.Status == 409
 }
 
-// testPutLies checks that content with a wrong checksum or size is not stored.
-func testPutLies(t *testing.T, b objectstore.Bucket) {
+// testPutMismatch checks that content with a wrong checksum or size is not stored.
+func testPutMismatch(t *testing.T, b objectstore.Bucket) {
 	c := objectstore.ContentOf(Bytes(100_000))
 	c.CRC32C ^= 1
-	_, err := b.Put(within(t), "lie", c, objectstore.PutOptions{})
-	is(t, "wrong checksum", err, objectstore.ErrCorrupt)
-	is(t, "wrong checksum", err, storage.ErrCorrupt)
-	absent(t, b, "lie")
+	_, err := b.Put(testContext(t), "lie", c, objectstore.PutOptions{})
+	requireErrorIs(t, "wrong checksum", err, objectstore.ErrCorrupt)
+	requireErrorIs(t, "wrong checksum", err, storage.ErrCorrupt)
+	requireAbsent(t, b, "lie")
 	c = objectstore.ContentOf(Bytes(100_000))
 	c.Size++
-	_, err = b.Put(within(t), "lie", c, objectstore.PutOptions{})
-	is(t, "fewer bytes", err, objectstore.ErrCorrupt)
-	absent(t, b, "lie")
+	_, err = b.Put(testContext(t), "lie", c, objectstore.PutOptions{})
+	requireErrorIs(t, "fewer bytes", err, objectstore.ErrCorrupt)
+	requireAbsent(t, b, "lie")
 }
 
 func testSourceFails(t *testing.T, b objectstore.Bucket) {
 	broken := errors.New("the disk of the source")
-	_, err := b.Put(within(t), "o", objectstore.Content{Bytes: failing{broken}, Size: 10_000, CRC32C: 1}, objectstore.PutOptions{})
+	_, err := b.Put(testContext(t), "o", objectstore.Content{Bytes: failing{broken}, Size: 10_000, CRC32C: 1}, objectstore.PutOptions{})
 	if !errors.Is(err, broken) {
 		t.Errorf("got %v, want the source's error", err)
 	}
-	absent(t, b, "o")
+	requireAbsent(t, b, "o")
 }
 
 type failing struct{ err error }
@@ -330,12 +330,12 @@ func (f failing) ReadAt([]byte, int64) (int, error) { return 0, f.err }
 func testNotFound(t *testing.T, b objectstore.Bucket) {
 	put(t, b, "a/b", []byte("x"))
 	for _, key := range []string{"nothing", "a", "a/c", "nothing/below", "a/b/c"} {
-		_, err := b.Head(within(t), key)
-		is(t, "head "+key, err, objectstore.ErrNotFound)
-		_, _, err = b.Get(within(t), key, objectstore.Whole)
-		is(t, "get "+key, err, objectstore.ErrNotFound)
-		_, _, err = b.Get(within(t), key, objectstore.Range{Offset: 5, Length: 10})
-		is(t, "range of "+key, err, objectstore.ErrNotFound)
+		_, err := b.Head(testContext(t), key)
+		requireErrorIs(t, "head "+key, err, objectstore.ErrNotFound)
+		_, _, err = b.Get(testContext(t), key, objectstore.Whole)
+		requireErrorIs(t, "get "+key, err, objectstore.ErrNotFound)
+		_, _, err = b.Get(testContext(t), key, objectstore.Range{Offset: 5, Length: 10})
+		requireErrorIs(t, "range of "+key, err, objectstore.ErrNotFound)
 		var e *objectstore.Error
 		if errors.As(err, &e) && e.Key != key {
 			t.Errorf("the error names %q, asked was %q", e.Key, key)
@@ -346,22 +346,22 @@ func testNotFound(t *testing.T, b objectstore.Bucket) {
 func testInvalid(t *testing.T, b objectstore.Bucket) {
 	for _, key := range []string{"", "/a", "a/", "a//b", "..", "a/../b", ".hidden", "a/.b", "ä", "a b", "a\x00", "a%2fb", "a\\b",
 		strings.Repeat("x", objectstore.MaxElement+1), strings.Repeat("abcdefgh/", 120) + "x"} {
-		_, err := b.Put(within(t), key, objectstore.ContentOf(nil), objectstore.PutOptions{})
-		is(t, fmt.Sprintf("put %.20q", key), err, objectstore.ErrInvalid)
-		_, _, err = b.Get(within(t), key, objectstore.Whole)
-		is(t, fmt.Sprintf("get %.20q", key), err, objectstore.ErrInvalid)
-		_, err = b.Head(within(t), key)
-		is(t, fmt.Sprintf("head %.20q", key), err, objectstore.ErrInvalid)
-		_, err = b.StartUpload(within(t), key, objectstore.PutOptions{})
-		is(t, fmt.Sprintf("upload %.20q", key), err, objectstore.ErrInvalid)
-		is(t, fmt.Sprintf("delete %.20q", key), b.Delete(within(t), []string{key})[0], objectstore.ErrInvalid)
+		_, err := b.Put(testContext(t), key, objectstore.ContentOf(nil), objectstore.PutOptions{})
+		requireErrorIs(t, fmt.Sprintf("put %.20q", key), err, objectstore.ErrInvalid)
+		_, _, err = b.Get(testContext(t), key, objectstore.Whole)
+		requireErrorIs(t, fmt.Sprintf("get %.20q", key), err, objectstore.ErrInvalid)
+		_, err = b.Head(testContext(t), key)
+		requireErrorIs(t, fmt.Sprintf("head %.20q", key), err, objectstore.ErrInvalid)
+		_, err = b.StartUpload(testContext(t), key, objectstore.PutOptions{})
+		requireErrorIs(t, fmt.Sprintf("upload %.20q", key), err, objectstore.ErrInvalid)
+		requireErrorIs(t, fmt.Sprintf("delete %.20q", key), b.Delete(testContext(t), []string{key})[0], objectstore.ErrInvalid)
 	}
-	_, err := b.Put(within(t), "o", objectstore.Content{Bytes: failing{}, Size: objectstore.MaxPut + 1}, objectstore.PutOptions{})
-	is(t, "put of too much", err, objectstore.ErrInvalid)
-	is(t, "delete of too many", b.Delete(within(t), make([]string, objectstore.MaxDelete+1))[0], objectstore.ErrInvalid)
-	_, err = b.List(within(t), "", "", objectstore.MaxList+1)
-	is(t, "list of too many", err, objectstore.ErrInvalid)
-	if errs := b.Delete(within(t), nil); len(errs) != 0 {
+	_, err := b.Put(testContext(t), "o", objectstore.Content{Bytes: failing{}, Size: objectstore.MaxPut + 1}, objectstore.PutOptions{})
+	requireErrorIs(t, "put of too much", err, objectstore.ErrInvalid)
+	requireErrorIs(t, "delete of too many", b.Delete(testContext(t), make([]string, objectstore.MaxDelete+1))[0], objectstore.ErrInvalid)
+	_, err = b.List(testContext(t), "", "", objectstore.MaxList+1)
+	requireErrorIs(t, "list of too many", err, objectstore.ErrInvalid)
+	if errs := b.Delete(testContext(t), nil); len(errs) != 0 {
 		t.Errorf("delete of nothing: %v", errs)
 	}
 }
@@ -373,8 +373,8 @@ func testCancelled(t *testing.T, b objectstore.Bucket) {
 	_, _, gerr := b.Get(ctx, "o", objectstore.Whole)
 	_, herr := b.Head(ctx, "o")
 	for what, err := range map[string]error{"put": perr, "get": gerr, "head": herr} {
-		is(t, what, err, context.Canceled)
-		is(t, what, err, objectstore.ErrUnavailable)
+		requireErrorIs(t, what, err, context.Canceled)
+		requireErrorIs(t, what, err, objectstore.ErrUnavailable)
 	}
 }
 
@@ -383,28 +383,28 @@ func testCancelledBody(t *testing.T, b objectstore.Bucket) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	rc, _, err := b.Get(ctx, "o", objectstore.Whole)
-	ok(t, err)
+	requireOK(t, err)
 	_, err = io.ReadFull(rc, make([]byte, 100))
-	ok(t, err)
+	requireOK(t, err)
 	cancel()
 	_, err = io.Copy(io.Discard, rc)
-	is(t, "body of a cancelled get", err, context.Canceled)
-	ok(t, rc.Close())
+	requireErrorIs(t, "body of a cancelled get", err, context.Canceled)
+	requireOK(t, rc.Close())
 }
 
 // testNoBucket checks that a missing bucket is not reported as a missing object.
 func testNoBucket(t *testing.T, b objectstore.Bucket) {
-	_, err := b.Put(within(t), "o", objectstore.ContentOf([]byte("x")), objectstore.PutOptions{})
-	is(t, "put", err, objectstore.ErrNoBucket)
-	_, _, err = b.Get(within(t), "o", objectstore.Whole)
-	is(t, "get", err, objectstore.ErrNoBucket)
-	_, err = b.Head(within(t), "o")
-	is(t, "head", err, objectstore.ErrNoBucket)
-	_, err = b.List(within(t), "", "", 0)
-	is(t, "list", err, objectstore.ErrNoBucket)
-	is(t, "delete", b.Delete(within(t), []string{"o"})[0], objectstore.ErrNoBucket)
-	_, err = b.StartUpload(within(t), "o", objectstore.PutOptions{})
-	is(t, "start upload", err, objectstore.ErrNoBucket)
+	_, err := b.Put(testContext(t), "o", objectstore.ContentOf([]byte("x")), objectstore.PutOptions{})
+	requireErrorIs(t, "put", err, objectstore.ErrNoBucket)
+	_, _, err = b.Get(testContext(t), "o", objectstore.Whole)
+	requireErrorIs(t, "get", err, objectstore.ErrNoBucket)
+	_, err = b.Head(testContext(t), "o")
+	requireErrorIs(t, "head", err, objectstore.ErrNoBucket)
+	_, err = b.List(testContext(t), "", "", 0)
+	requireErrorIs(t, "list", err, objectstore.ErrNoBucket)
+	requireErrorIs(t, "delete", b.Delete(testContext(t), []string{"o"})[0], objectstore.ErrNoBucket)
+	_, err = b.StartUpload(testContext(t), "o", objectstore.PutOptions{})
+	requireErrorIs(t, "start upload", err, objectstore.ErrNoBucket)
 }
 
 func keysOf(p objectstore.Page) (keys []string) {
@@ -432,8 +432,8 @@ func testListPages(t *testing.T, b objectstore.Bucket) {
 		for _, size := range []int{0, 1, 4, 23} {
 			var got []string
 			for after := ""; ; after = got[len(got)-1] {
-				page, err := b.List(within(t), c.prefix, after, size)
-				ok(t, err)
+				page, err := b.List(testContext(t), c.prefix, after, size)
+				requireOK(t, err)
 				if size > 0 && len(page.Objects) > size {
 					t.Errorf("page of %d, asked were %d", len(page.Objects), size)
 				}
@@ -447,8 +447,8 @@ func testListPages(t *testing.T, b objectstore.Bucket) {
 			}
 		}
 	}
-	page, err := b.List(within(t), "", "p2/005", 2)
-	ok(t, err)
+	page, err := b.List(testContext(t), "", "p2/005", 2)
+	requireOK(t, err)
 	if len(page.Objects) != 2 || page.Objects[0].Key != "p2/008" || page.Objects[0].Size != 8 {
 		t.Errorf("behind p2/005: %+v", page.Objects)
 	}
@@ -463,8 +463,8 @@ func testListOrder(t *testing.T, b objectstore.Bucket) {
 	for _, size := range []int{0, 1, 3} {
 		var got []string
 		for after := ""; ; after = got[len(got)-1] {
-			page, err := b.List(within(t), "", after, size)
-			ok(t, err)
+			page, err := b.List(testContext(t), "", after, size)
+			requireOK(t, err)
 			got = append(got, keysOf(page)...)
 			if !page.More || len(got) > 20 {
 				break
@@ -480,18 +480,18 @@ func testDelete(t *testing.T, b objectstore.Bucket) {
 	put(t, b, "d/a", Bytes(10))
 	put(t, b, "d/b", Bytes(10))
 	put(t, b, "d/c", Bytes(10))
-	errs := b.Delete(within(t), []string{"d/a", "never", "d/c", "never/either", "d"})
+	errs := b.Delete(testContext(t), []string{"d/a", "never", "d/c", "never/either", "d"})
 	if len(errs) != 5 {
 		t.Fatalf("%d answers for 5 keys", len(errs))
 	}
-	ok(t, errors.Join(errs...))
-	absent(t, b, "d/a")
-	absent(t, b, "d/c")
-	equal(t, "what was not deleted", get(t, b, "d/b", objectstore.Whole), Bytes(10))
-	for _, err := range objectstore.DeleteAndVerify(within(t), b, []string{"d/b", "d/a"}) {
-		ok(t, err)
+	requireOK(t, errors.Join(errs...))
+	requireAbsent(t, b, "d/a")
+	requireAbsent(t, b, "d/c")
+	requireEqual(t, "what was not deleted", get(t, b, "d/b", objectstore.Whole), Bytes(10))
+	for _, err := range objectstore.DeleteAndVerify(testContext(t), b, []string{"d/b", "d/a"}) {
+		requireOK(t, err)
 	}
-	absent(t, b, "d/b")
+	requireAbsent(t, b, "d/b")
 }
 
 func testParallel(t *testing.T, b objectstore.Bucket) {
@@ -500,12 +500,12 @@ func testParallel(t *testing.T, b objectstore.Bucket) {
 		wg.Go(func() {
 			key, data := fmt.Sprintf("w%d/o", i), Bytes(50_000+i)
 			for range 5 {
-				info, err := b.Put(within(t), key, objectstore.ContentOf(data), objectstore.PutOptions{})
+				info, err := b.Put(testContext(t), key, objectstore.ContentOf(data), objectstore.PutOptions{})
 				if err != nil || info.Size != int64(len(data)) {
 					t.Errorf("put %s: %+v, %v", key, info, err)
 					return
 				}
-				rc, _, err := b.Get(within(t), key, objectstore.Whole)
+				rc, _, err := b.Get(testContext(t), key, objectstore.Whole)
 				if err != nil {
 					t.Errorf("get %s: %v", key, err)
 					return
@@ -514,10 +514,10 @@ func testParallel(t *testing.T, b objectstore.Bucket) {
 				if err = errors.Join(err, rc.Close()); err != nil || !bytes.Equal(got, data) {
 					t.Errorf("read %s: %d bytes, %v", key, len(got), err)
 				}
-				if _, err := b.List(within(t), "", "", 0); err != nil {
+				if _, err := b.List(testContext(t), "", "", 0); err != nil {
 					t.Errorf("list: %v", err)
 				}
-				if err := errors.Join(b.Delete(within(t), []string{key})...); err != nil {
+				if err := errors.Join(b.Delete(testContext(t), []string{key})...); err != nil {
 					t.Errorf("delete: %v", err)
 				}
 			}
@@ -526,40 +526,40 @@ func testParallel(t *testing.T, b objectstore.Bucket) {
 	wg.Wait()
 }
 
-// testUnder: two prefixes of one bucket do not see each other.
-func testUnder(t *testing.T, b objectstore.Bucket) {
+// testPrefixIsolation: two prefixes of one bucket do not see each other.
+func testPrefixIsolation(t *testing.T, b objectstore.Bucket) {
 	one, err := objectstore.WithPrefix(b, "one")
-	ok(t, err)
+	requireOK(t, err)
 	two, err := objectstore.WithPrefix(b, "one-more")
-	ok(t, err)
+	requireOK(t, err)
 	put(t, one, "o", []byte("1"))
 	put(t, two, "o", []byte("2"))
-	equal(t, "one", get(t, one, "o", objectstore.Whole), []byte("1"))
-	equal(t, "whole", get(t, b, "one-more/o", objectstore.Whole), []byte("2"))
-	page, err := one.List(within(t), "", "", 0)
-	ok(t, err)
+	requireEqual(t, "one", get(t, one, "o", objectstore.Whole), []byte("1"))
+	requireEqual(t, "whole", get(t, b, "one-more/o", objectstore.Whole), []byte("2"))
+	page, err := one.List(testContext(t), "", "", 0)
+	requireOK(t, err)
 	if got := keysOf(page); !slices.Equal(got, []string{"o"}) {
 		t.Errorf("list under one: %v", got)
 	}
-	_, err = one.Head(within(t), "nothing")
+	_, err = one.Head(testContext(t), "nothing")
 	var e *objectstore.Error
 	if !errors.As(err, &e) || e.Key != "nothing" {
 		t.Errorf("the error names another key: %v", err)
 	}
-	_, err = one.Head(within(t), "")
-	is(t, "empty key", err, objectstore.ErrInvalid)
-	up, err := one.StartUpload(within(t), "u", objectstore.PutOptions{})
-	ok(t, err)
-	if _, untold := b.(listless); !untold {
-		page, err := one.ListUploads(within(t), "", "", 0)
-		ok(t, err)
+	_, err = one.Head(testContext(t), "")
+	requireErrorIs(t, "empty key", err, objectstore.ErrInvalid)
+	up, err := one.StartUpload(testContext(t), "u", objectstore.PutOptions{})
+	requireOK(t, err)
+	if _, untold := b.(noUploadListBucket); !untold {
+		page, err := one.ListUploads(testContext(t), "", "", 0)
+		requireOK(t, err)
 		if len(page.Uploads) != 1 || page.Uploads[0].Key != "u" || up.Key() != "u" {
 			t.Errorf("uploads under one: %+v", page.Uploads)
 		}
 	}
-	ok(t, up.Abort(within(t)))
-	ok(t, errors.Join(one.Delete(within(t), []string{"o"})...))
-	absent(t, one, "o")
+	requireOK(t, up.Abort(testContext(t)))
+	requireOK(t, errors.Join(one.Delete(testContext(t), []string{"o"})...))
+	requireAbsent(t, one, "o")
 	if _, err := objectstore.WithPrefix(b, "one/"); err == nil {
 		t.Error("a prefix with a slash at its end was taken")
 	}

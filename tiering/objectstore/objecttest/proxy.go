@@ -21,11 +21,11 @@ type Proxy struct {
 	URL    string
 	target *url.URL
 	mu     sync.Mutex
-	faults []*Spoil
+	faults []*Fault
 }
 
-// Spoil describes how to alter matching requests. Set exactly one of Answer, Request and Reply.
-type Spoil struct {
+// Fault describes how to alter matching requests. Set exactly one of Answer, Request and Reply.
+type Fault struct {
 	// Match picks the requests; nil is all. Times is how many, 0 is all.
 	Match func(r *http.Request) bool
 	Times int
@@ -46,7 +46,7 @@ type Reply func(w http.ResponseWriter, r *http.Request, resp *http.Response)
 func StartProxy(t testing.TB, target string) *Proxy {
 	t.Helper()
 	u, err := url.Parse(target)
-	ok(t, err)
+	requireOK(t, err)
 	p := &Proxy{target: u}
 	s := httptest.NewServer(p)
 	s.Config.ErrorLog = nil
@@ -56,7 +56,7 @@ func StartProxy(t testing.TB, target string) *Proxy {
 }
 
 // Add adds a fault; of several that match, the first is carried out.
-func (p *Proxy) Add(s Spoil) {
+func (p *Proxy) Add(s Fault) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.faults = append(p.faults, &s)
@@ -73,7 +73,7 @@ func (p *Proxy) Heal() (met int) {
 	return met
 }
 
-func (p *Proxy) pick(r *http.Request) *Spoil {
+func (p *Proxy) matchFault(r *http.Request) *Fault {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, f := range p.faults {
@@ -82,12 +82,12 @@ func (p *Proxy) pick(r *http.Request) *Spoil {
 			return f
 		}
 	}
-	return &Spoil{}
+	return &Fault{}
 }
 
 // ServeHTTP implements http.Handler.
 func (p *Proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	f := p.pick(r)
+	f := p.matchFault(r)
 	if f.Answer != nil {
 		f.Answer(w, r)
 		return
@@ -206,8 +206,8 @@ func FlipRequest(r *http.Request) {
 func Refused(t testing.TB) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	ok(t, err)
+	requireOK(t, err)
 	addr := l.Addr().String()
-	ok(t, errors.Join(l.Close()))
+	requireOK(t, errors.Join(l.Close()))
 	return "http://" + addr
 }

@@ -12,111 +12,111 @@ import (
 
 const partSize = objectstore.MinPart
 
-// begin starts an upload and puts parts of data, from the given number on, all but the last of partSize.
-func begin(t testing.TB, b objectstore.Bucket, key string, data []byte) (objectstore.Upload, []objectstore.Part) {
+// uploadParts starts an upload and puts parts of data, from the given number on, all but the last of partSize.
+func uploadParts(t testing.TB, b objectstore.Bucket, key string, data []byte) (objectstore.Upload, []objectstore.Part) {
 	t.Helper()
-	up, err := b.StartUpload(within(t), key, objectstore.PutOptions{})
-	ok(t, err)
+	up, err := b.StartUpload(testContext(t), key, objectstore.PutOptions{})
+	requireOK(t, err)
 	var parts []objectstore.Part
 	for chunk := range slices.Chunk(data, partSize) {
-		p, err := up.PutPart(within(t), len(parts)+1, objectstore.ContentOf(chunk))
-		ok(t, err)
+		p, err := up.PutPart(testContext(t), len(parts)+1, objectstore.ContentOf(chunk))
+		requireOK(t, err)
 		if p.Number != len(parts)+1 || p.Size != int64(len(chunk)) {
 			t.Errorf("part is described as %+v", p)
 		}
-		parts = append(parts, known(p, chunk))
+		parts = append(parts, withChecksum(p, chunk))
 	}
 	return up, parts
 }
 
-// known adds a part's checksum, which the store may not report.
-func known(p objectstore.Part, data []byte) objectstore.Part {
+// withChecksum adds a part's checksum, which the store may not report.
+func withChecksum(p objectstore.Part, data []byte) objectstore.Part {
 	p.Sum = objectstore.FullSum(objectstore.ContentOf(data).CRC32C)
 	return p
 }
 
 func testUpload(t *testing.T, b objectstore.Bucket) {
 	data := Bytes(2*partSize + 12_345)
-	up, parts := begin(t, b, "u/big", data)
+	up, parts := uploadParts(t, b, "u/big", data)
 	if up.Key() != "u/big" || up.ID() == "" {
 		t.Errorf("upload is %q of %q", up.ID(), up.Key())
 	}
-	absent(t, b, "u/big")
-	info, err := up.Complete(within(t), parts, objectstore.PutOptions{})
-	ok(t, err)
+	requireAbsent(t, b, "u/big")
+	info, err := up.Complete(testContext(t), parts, objectstore.PutOptions{})
+	requireOK(t, err)
 	if info.Key != "u/big" || info.Size != int64(len(data)) {
 		t.Errorf("complete says %+v", info)
 	}
 	want, err := objectstore.WantParts(parts)
-	ok(t, err)
+	requireOK(t, err)
 	if c := objectstore.ContentOf(data); want.CRC32C != c.CRC32C {
 		t.Errorf("CRC32C of the parts together is %08x, of the whole %08x", want.CRC32C, c.CRC32C)
 	}
-	_, err = objectstore.Verify(within(t), b, "u/big", want)
-	ok(t, err)
-	ok(t, objectstore.ReadBack(within(t), b, "u/big", want))
-	equal(t, "range over a seam", get(t, b, "u/big", objectstore.Range{Offset: partSize - 10, Length: 20}), data[partSize-10:partSize+10])
+	_, err = objectstore.Verify(testContext(t), b, "u/big", want)
+	requireOK(t, err)
+	requireOK(t, objectstore.ReadBack(testContext(t), b, "u/big", want))
+	requireEqual(t, "range over a seam", get(t, b, "u/big", objectstore.Range{Offset: partSize - 10, Length: 20}), data[partSize-10:partSize+10])
 	// A second completion may fail or succeed, depending on the store. The object must remain.
-	if _, err := up.Complete(within(t), parts, objectstore.PutOptions{}); err != nil {
-		is(t, "second complete", err, objectstore.ErrNoUpload)
+	if _, err := up.Complete(testContext(t), parts, objectstore.PutOptions{}); err != nil {
+		requireErrorIs(t, "second complete", err, objectstore.ErrNoUpload)
 	}
-	_, err = objectstore.Verify(within(t), b, "u/big", want)
-	ok(t, err)
-	ok(t, up.Abort(within(t)))
-	equal(t, "after abort", get(t, b, "u/big", objectstore.Whole), data)
+	_, err = objectstore.Verify(testContext(t), b, "u/big", want)
+	requireOK(t, err)
+	requireOK(t, up.Abort(testContext(t)))
+	requireEqual(t, "after abort", get(t, b, "u/big", objectstore.Whole), data)
 }
 
 // testUploadResume checks that a new handle finds the parts and can continue.
 func testUploadResume(t *testing.T, b objectstore.Bucket) {
 	data := Bytes(2*partSize + 7)
-	first, _ := begin(t, b, "u", data[:partSize])
+	first, _ := uploadParts(t, b, "u", data[:partSize])
 	up := b.ResumeUpload("u", first.ID())
-	parts, err := up.Parts(within(t))
-	ok(t, err)
+	parts, err := up.Parts(testContext(t))
+	requireOK(t, err)
 	if len(parts) != 1 || parts[0].Number != 1 || parts[0].Size != partSize {
 		t.Fatalf("parts that are there: %+v", parts)
 	}
 	if c := objectstore.ContentOf(data[:partSize]); parts[0].Sum.Kind == objectstore.Full && parts[0].Sum.CRC32C != c.CRC32C {
 		t.Errorf("the store has %08x of part 1, put was %08x", parts[0].Sum.CRC32C, c.CRC32C)
 	}
-	parts[0] = known(parts[0], data[:partSize])
+	parts[0] = withChecksum(parts[0], data[:partSize])
 	for n, chunk := range [][]byte{data[partSize : 2*partSize], data[2*partSize:]} {
-		p, err := up.PutPart(within(t), n+2, objectstore.ContentOf(chunk))
-		ok(t, err)
-		parts = append(parts, known(p, chunk))
+		p, err := up.PutPart(testContext(t), n+2, objectstore.ContentOf(chunk))
+		requireOK(t, err)
+		parts = append(parts, withChecksum(p, chunk))
 	}
-	_, err = up.Complete(within(t), parts, objectstore.PutOptions{})
-	ok(t, err)
-	equal(t, "get", get(t, b, "u", objectstore.Whole), data)
+	_, err = up.Complete(testContext(t), parts, objectstore.PutOptions{})
+	requireOK(t, err)
+	requireEqual(t, "get", get(t, b, "u", objectstore.Whole), data)
 }
 
 func testUploadReplacePart(t *testing.T, b objectstore.Bucket) {
 	data := Bytes(partSize + 100)
-	up, parts := begin(t, b, "u", data)
+	up, parts := uploadParts(t, b, "u", data)
 	other := Bytes(77)
-	p, err := up.PutPart(within(t), 2, objectstore.ContentOf(other))
-	ok(t, err)
-	list, err := up.Parts(within(t))
-	ok(t, err)
+	p, err := up.PutPart(testContext(t), 2, objectstore.ContentOf(other))
+	requireOK(t, err)
+	list, err := up.Parts(testContext(t))
+	requireOK(t, err)
 	if len(list) != 2 || list[1].Size != 77 {
 		t.Errorf("parts: %+v", list)
 	}
-	_, err = up.Complete(within(t), []objectstore.Part{parts[0], known(p, other)}, objectstore.PutOptions{})
-	ok(t, err)
-	equal(t, "get", get(t, b, "u", objectstore.Whole), append(data[:partSize:partSize], other...))
+	_, err = up.Complete(testContext(t), []objectstore.Part{parts[0], withChecksum(p, other)}, objectstore.PutOptions{})
+	requireOK(t, err)
+	requireEqual(t, "get", get(t, b, "u", objectstore.Whole), append(data[:partSize:partSize], other...))
 }
 
 func testUploadWrongParts(t *testing.T, b objectstore.Bucket) {
 	data := Bytes(partSize + 100)
-	up, parts := begin(t, b, "u", data)
+	up, parts := uploadParts(t, b, "u", data)
 	c := objectstore.ContentOf(Bytes(500))
 	c.CRC32C ^= 1
-	_, err := up.PutPart(within(t), 3, c)
-	is(t, "part with a wrong checksum", err, objectstore.ErrCorrupt)
-	_, err = up.PutPart(within(t), 0, objectstore.ContentOf(data))
-	is(t, "part 0", err, objectstore.ErrInvalid)
-	_, err = up.PutPart(within(t), objectstore.MaxParts+1, objectstore.ContentOf(data))
-	is(t, "part beyond the last", err, objectstore.ErrInvalid)
+	_, err := up.PutPart(testContext(t), 3, c)
+	requireErrorIs(t, "part with a wrong checksum", err, objectstore.ErrCorrupt)
+	_, err = up.PutPart(testContext(t), 0, objectstore.ContentOf(data))
+	requireErrorIs(t, "part 0", err, objectstore.ErrInvalid)
+	_, err = up.PutPart(testContext(t), objectstore.MaxParts+1, objectstore.ContentOf(data))
+	requireErrorIs(t, "part beyond the last", err, objectstore.ErrInvalid)
 
 	ghost := parts[1]
 	ghost.Number = 5
@@ -125,81 +125,81 @@ func testUploadWrongParts(t *testing.T, b objectstore.Bucket) {
 		"parts in another order": {parts[1], parts[0]},
 		"part that is not there": {parts[0], ghost},
 	} {
-		_, err := up.Complete(within(t), list, objectstore.PutOptions{})
-		is(t, what, err, objectstore.ErrInvalid)
-		absent(t, b, "u")
+		_, err := up.Complete(testContext(t), list, objectstore.PutOptions{})
+		requireErrorIs(t, what, err, objectstore.ErrInvalid)
+		requireAbsent(t, b, "u")
 	}
-	tiny, err := b.StartUpload(within(t), "tiny", objectstore.PutOptions{})
-	ok(t, err)
+	tiny, err := b.StartUpload(testContext(t), "tiny", objectstore.PutOptions{})
+	requireOK(t, err)
 	var small []objectstore.Part
 	for n := range 2 {
-		p, err := tiny.PutPart(within(t), n+1, objectstore.ContentOf(data[:100]))
-		ok(t, err)
-		small = append(small, known(p, data[:100]))
+		p, err := tiny.PutPart(testContext(t), n+1, objectstore.ContentOf(data[:100]))
+		requireOK(t, err)
+		small = append(small, withChecksum(p, data[:100]))
 	}
-	_, err = tiny.Complete(within(t), small, objectstore.PutOptions{})
-	is(t, "small part that is not the last", err, objectstore.ErrInvalid)
-	absent(t, b, "tiny")
+	_, err = tiny.Complete(testContext(t), small, objectstore.PutOptions{})
+	requireErrorIs(t, "small part that is not the last", err, objectstore.ErrInvalid)
+	requireAbsent(t, b, "tiny")
 
-	_, err = up.Complete(within(t), parts, objectstore.PutOptions{}) // the upload is still usable
-	ok(t, err)
-	equal(t, "get", get(t, b, "u", objectstore.Whole), data)
+	_, err = up.Complete(testContext(t), parts, objectstore.PutOptions{}) // the upload is still usable
+	requireOK(t, err)
+	requireEqual(t, "get", get(t, b, "u", objectstore.Whole), data)
 }
 
 func testUploadIfAbsent(t *testing.T, b objectstore.Bucket) {
-	up, parts := begin(t, b, "u", Bytes(1000))
+	up, parts := uploadParts(t, b, "u", Bytes(1000))
 	put(t, b, "u", []byte("first"))
-	_, err := up.Complete(within(t), parts, create)
-	is(t, "complete over an object", err, objectstore.ErrExists)
-	equal(t, "get", get(t, b, "u", objectstore.Whole), []byte("first"))
-	ok(t, up.Abort(within(t)))
-	up, parts = begin(t, b, "v", Bytes(1000))
-	_, err = up.Complete(within(t), parts, create)
-	ok(t, err)
-	equal(t, "get", get(t, b, "v", objectstore.Whole), Bytes(1000))
+	_, err := up.Complete(testContext(t), parts, create)
+	requireErrorIs(t, "complete over an object", err, objectstore.ErrExists)
+	requireEqual(t, "get", get(t, b, "u", objectstore.Whole), []byte("first"))
+	requireOK(t, up.Abort(testContext(t)))
+	up, parts = uploadParts(t, b, "v", Bytes(1000))
+	_, err = up.Complete(testContext(t), parts, create)
+	requireOK(t, err)
+	requireEqual(t, "get", get(t, b, "v", objectstore.Whole), Bytes(1000))
 }
 
 func testUploadAbort(t *testing.T, b objectstore.Bucket) {
-	up, parts := begin(t, b, "u", Bytes(1000))
-	ok(t, up.Abort(within(t)))
-	ok(t, up.Abort(within(t)))
-	_, err := up.Parts(within(t))
-	is(t, "parts", err, objectstore.ErrNoUpload)
-	_, err = up.PutPart(within(t), 1, objectstore.ContentOf(Bytes(10)))
-	is(t, "part", err, objectstore.ErrNoUpload)
-	_, err = up.Complete(within(t), parts, objectstore.PutOptions{})
-	is(t, "complete", err, objectstore.ErrNoUpload)
-	absent(t, b, "u")
+	up, parts := uploadParts(t, b, "u", Bytes(1000))
+	requireOK(t, up.Abort(testContext(t)))
+	requireOK(t, up.Abort(testContext(t)))
+	_, err := up.Parts(testContext(t))
+	requireErrorIs(t, "parts", err, objectstore.ErrNoUpload)
+	_, err = up.PutPart(testContext(t), 1, objectstore.ContentOf(Bytes(10)))
+	requireErrorIs(t, "part", err, objectstore.ErrNoUpload)
+	_, err = up.Complete(testContext(t), parts, objectstore.PutOptions{})
+	requireErrorIs(t, "complete", err, objectstore.ErrNoUpload)
+	requireAbsent(t, b, "u")
 }
 
 // testUploadForeign: an id that the store never gave, or gave for another key.
 func testUploadForeign(t *testing.T, b objectstore.Bucket) {
-	up, _ := begin(t, b, "u", Bytes(1000))
+	up, _ := uploadParts(t, b, "u", Bytes(1000))
 	for _, id := range []string{"..", "", "0123456789ab0123456789ab", "../../x"} {
-		_, err := b.ResumeUpload("u", id).Parts(within(t))
-		is(t, "parts of "+id, err, objectstore.ErrNoUpload)
+		_, err := b.ResumeUpload("u", id).Parts(testContext(t))
+		requireErrorIs(t, "parts of "+id, err, objectstore.ErrNoUpload)
 	}
-	_, err := b.ResumeUpload("other", up.ID()).Parts(within(t))
-	is(t, "parts of another key", err, objectstore.ErrNoUpload)
-	ok(t, b.ResumeUpload("other", up.ID()).Abort(within(t)))
-	parts, err := up.Parts(within(t))
-	ok(t, err)
+	_, err := b.ResumeUpload("other", up.ID()).Parts(testContext(t))
+	requireErrorIs(t, "parts of another key", err, objectstore.ErrNoUpload)
+	requireOK(t, b.ResumeUpload("other", up.ID()).Abort(testContext(t)))
+	parts, err := up.Parts(testContext(t))
+	requireOK(t, err)
 	if len(parts) != 1 {
 		t.Errorf("after an abort for another key: %+v", parts)
 	}
-	ok(t, up.Abort(within(t)))
+	requireOK(t, up.Abort(testContext(t)))
 }
 
 func testListUploads(t *testing.T, b objectstore.Bucket) {
-	if _, untold := b.(listless); untold {
+	if _, untold := b.(noUploadListBucket); untold {
 		t.Skip("the store tells none")
 	}
 	var want []string
 	ids := map[string]string{}
 	for i := range 7 {
 		key := fmt.Sprintf("u%d/%d", i%2, i)
-		up, err := b.StartUpload(within(t), key, objectstore.PutOptions{})
-		ok(t, err)
+		up, err := b.StartUpload(testContext(t), key, objectstore.PutOptions{})
+		requireOK(t, err)
 		ids[key] = up.ID()
 		if i%2 == 1 {
 			want = append(want, key)
@@ -208,8 +208,8 @@ func testListUploads(t *testing.T, b objectstore.Bucket) {
 	for _, size := range []int{0, 1, 2} {
 		var got []string
 		for after := ""; ; {
-			page, err := b.ListUploads(within(t), "u1/", after, size)
-			ok(t, err)
+			page, err := b.ListUploads(testContext(t), "u1/", after, size)
+			requireOK(t, err)
 			for _, u := range page.Uploads {
 				if ids[u.Key] != u.ID {
 					t.Errorf("%s has id %q, was given %q", u.Key, u.ID, ids[u.Key])
@@ -225,31 +225,31 @@ func testListUploads(t *testing.T, b objectstore.Bucket) {
 			t.Errorf("by %d: got %v, want %v", size, got, want)
 		}
 	}
-	twin, err := b.StartUpload(within(t), "u1/3", objectstore.PutOptions{})
-	ok(t, err)
-	page, err := b.ListUploads(within(t), "u1/", "", 2) // the page must not split key 3's uploads
-	ok(t, err)
+	twin, err := b.StartUpload(testContext(t), "u1/3", objectstore.PutOptions{})
+	requireOK(t, err)
+	page, err := b.ListUploads(testContext(t), "u1/", "", 2) // the page must not split key 3's uploads
+	requireOK(t, err)
 	if len(page.Uploads) != 1 || !page.More {
 		t.Errorf("page that ends inside a key: %+v", page)
 	}
-	page, err = b.ListUploads(within(t), "u1/", "u1/1", 2)
-	ok(t, err)
+	page, err = b.ListUploads(testContext(t), "u1/", "u1/1", 2)
+	requireOK(t, err)
 	if len(page.Uploads) != 2 || page.Uploads[0].Key != "u1/3" || page.Uploads[1].Key != "u1/3" {
 		t.Errorf("page of both uploads of one key: %+v", page)
 	}
-	ok(t, twin.Abort(within(t)))
+	requireOK(t, twin.Abort(testContext(t)))
 	for key, id := range ids {
-		ok(t, b.ResumeUpload(key, id).Abort(within(t)))
+		requireOK(t, b.ResumeUpload(key, id).Abort(testContext(t)))
 	}
-	noUploads(t, b)
+	requireNoUploads(t, b)
 }
 
-// virtual generates content from a repeating pattern whose length divides no part size.
-type virtual struct{ size int64 }
+// patternReader generates content from a repeating pattern whose length divides no part size.
+type patternReader struct{ size int64 }
 
 var pattern = Bytes(1<<20 + 7)
 
-func (v virtual) ReadAt(p []byte, off int64) (int, error) {
+func (v patternReader) ReadAt(p []byte, off int64) (int, error) {
 	n := 0
 	for n < len(p) && off < v.size {
 		from := pattern[off%int64(len(pattern)):]
@@ -264,44 +264,44 @@ func (v virtual) ReadAt(p []byte, off int64) (int, error) {
 
 func testSendSmall(t *testing.T, b objectstore.Bucket) {
 	small := objectstore.ContentOf(Bytes(5000))
-	_, err := objectstore.Send(within(t), b, "small", small, objectstore.SendOptions{PutOptions: create})
-	ok(t, err)
-	equal(t, "small", get(t, b, "small", objectstore.Whole), Bytes(5000))
-	_, err = objectstore.Send(within(t), b, "small", small, objectstore.SendOptions{PutOptions: create})
-	is(t, "again", err, objectstore.ErrExists)
+	_, err := objectstore.Send(testContext(t), b, "small", small, objectstore.SendOptions{PutOptions: create})
+	requireOK(t, err)
+	requireEqual(t, "small", get(t, b, "small", objectstore.Whole), Bytes(5000))
+	_, err = objectstore.Send(testContext(t), b, "small", small, objectstore.SendOptions{PutOptions: create})
+	requireErrorIs(t, "again", err, objectstore.ErrExists)
 }
 
 // testSendLarge: an object above MaxPut goes in parts, and is verified.
 func testSendLarge(t *testing.T, b objectstore.Bucket) {
-	v := virtual{size: objectstore.MaxPut + 4321}
-	c, err := objectstore.SumContent(within(t), v, 0, v.size)
-	ok(t, err)
+	v := patternReader{size: objectstore.MaxPut + 4321}
+	c, err := objectstore.SumContent(testContext(t), v, 0, v.size)
+	requireOK(t, err)
 	lie := c
 	lie.CRC32C ^= 1
-	_, err = objectstore.Send(within(t), b, "large", lie, objectstore.SendOptions{})
-	is(t, "send of other bytes than promised", err, objectstore.ErrCorrupt)
-	absent(t, b, "large")
+	_, err = objectstore.Send(testContext(t), b, "large", lie, objectstore.SendOptions{})
+	requireErrorIs(t, "send of other bytes than promised", err, objectstore.ErrCorrupt)
+	requireAbsent(t, b, "large")
 
-	info, err := objectstore.Send(within(t), b, "large", c, objectstore.SendOptions{})
-	ok(t, err)
+	info, err := objectstore.Send(testContext(t), b, "large", c, objectstore.SendOptions{})
+	requireOK(t, err)
 	if info.Size != v.size {
 		t.Errorf("stored: %+v", info)
 	}
-	noUploads(t, b)
+	requireNoUploads(t, b)
 }
 
 // Bounded tests that a put and a get of many bytes take little memory. For drivers whose store is not in this process.
 func Bounded(t *testing.T, b objectstore.Bucket) {
-	v := virtual{size: 100 << 20}
-	c, err := objectstore.SumContent(within(t), v, 0, v.size)
-	ok(t, err)
+	v := patternReader{size: 100 << 20}
+	c, err := objectstore.SumContent(testContext(t), v, 0, v.size)
+	requireOK(t, err)
 	put(t, b, "warm", Bytes(100)) // connections and their buffers
 	get(t, b, "warm", objectstore.Whole)
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
-	_, err = b.Put(within(t), "o", c, objectstore.PutOptions{})
-	ok(t, err)
-	ok(t, objectstore.ReadBack(within(t), b, "o", objectstore.WantContent(c)))
+	_, err = b.Put(testContext(t), "o", c, objectstore.PutOptions{})
+	requireOK(t, err)
+	requireOK(t, objectstore.ReadBack(testContext(t), b, "o", objectstore.WantContent(c)))
 	runtime.ReadMemStats(&after)
 	if took := after.TotalAlloc - before.TotalAlloc; took > 16<<20 {
 		t.Errorf("%d bytes went out and in with %d allocated", v.size, took)

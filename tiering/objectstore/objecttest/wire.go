@@ -46,13 +46,13 @@ func RunWire(t *testing.T, d Wire) {
 		{"HangAfterHeaders", wireHang},
 		{"WrongBody", wireWrongBody},
 		{"WrongRequest", wireWrongRequest},
-		{"Rot", wireRot},
+		{"Rot", wireStoredCorruption},
 		{"DeleteLies", wireDeleteLies},
 		{"CompleteFails", wireCompleteFails},
 		{"EndlessAnswer", wireEndless},
 		{"EmptyPages", wireEmptyPages},
 		{"Credentials", wireCredentials},
-		{"NobodyThere", wireNobodyThere},
+		{"NobodyThere", wireConnectionRefused},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			p, bucket := StartProxy(t, g.URL), g.Bucket(t)
@@ -61,7 +61,7 @@ func RunWire(t *testing.T, d Wire) {
 	}
 }
 
-func (w wire) healed(atLeast int) {
+func (w wire) healAndRequireFired(atLeast int) {
 	w.Helper()
 	if n := w.p.Heal(); n < atLeast {
 		w.Errorf("the fault met %d requests, want %d: nothing was shown", n, atLeast)
@@ -69,7 +69,7 @@ func (w wire) healed(atLeast int) {
 }
 
 func (w wire) read(b objectstore.Bucket, key string, r objectstore.Range) ([]byte, error) {
-	rc, _, err := b.Get(within(w), key, r)
+	rc, _, err := b.Get(testContext(w), key, r)
 	if err != nil {
 		return nil, err
 	}
@@ -80,29 +80,29 @@ func (w wire) read(b objectstore.Bucket, key string, r objectstore.Range) ([]byt
 
 // calls returns the operations that yield a single error.
 func (w wire) calls() map[string]func() error {
-	up, err := w.direct.StartUpload(within(w), "u", objectstore.PutOptions{})
-	ok(w, err)
-	part, err := up.PutPart(within(w), 1, objectstore.ContentOf(Bytes(100)))
-	ok(w, err)
+	up, err := w.direct.StartUpload(testContext(w), "u", objectstore.PutOptions{})
+	requireOK(w, err)
+	part, err := up.PutPart(testContext(w), 1, objectstore.ContentOf(Bytes(100)))
+	requireOK(w, err)
 	up = w.b.ResumeUpload("u", up.ID())
 	return map[string]func() error{
 		"put": func() error {
-			_, err := w.b.Put(within(w), "new", objectstore.ContentOf(Bytes(100)), create)
+			_, err := w.b.Put(testContext(w), "new", objectstore.ContentOf(Bytes(100)), create)
 			return err
 		},
-		"get":      func() error { _, _, err := w.b.Get(within(w), "o", objectstore.Whole); return err },
-		"head":     func() error { _, err := w.b.Head(within(w), "o"); return err },
-		"list":     func() error { _, err := w.b.List(within(w), "", "", 0); return err },
-		"delete":   func() error { return w.b.Delete(within(w), []string{"o"})[0] },
-		"start":    func() error { _, err := w.b.StartUpload(within(w), "u", objectstore.PutOptions{}); return err },
-		"uploads":  func() error { _, err := w.b.ListUploads(within(w), "", "", 0); return err },
-		"put part": func() error { _, err := up.PutPart(within(w), 2, objectstore.ContentOf(Bytes(100))); return err },
-		"parts":    func() error { _, err := up.Parts(within(w)); return err },
+		"get":      func() error { _, _, err := w.b.Get(testContext(w), "o", objectstore.Whole); return err },
+		"head":     func() error { _, err := w.b.Head(testContext(w), "o"); return err },
+		"list":     func() error { _, err := w.b.List(testContext(w), "", "", 0); return err },
+		"delete":   func() error { return w.b.Delete(testContext(w), []string{"o"})[0] },
+		"start":    func() error { _, err := w.b.StartUpload(testContext(w), "u", objectstore.PutOptions{}); return err },
+		"uploads":  func() error { _, err := w.b.ListUploads(testContext(w), "", "", 0); return err },
+		"put part": func() error { _, err := up.PutPart(testContext(w), 2, objectstore.ContentOf(Bytes(100))); return err },
+		"parts":    func() error { _, err := up.Parts(testContext(w)); return err },
 		"complete": func() error {
-			_, err := up.Complete(within(w), []objectstore.Part{known(part, Bytes(100))}, objectstore.PutOptions{})
+			_, err := up.Complete(testContext(w), []objectstore.Part{withChecksum(part, Bytes(100))}, objectstore.PutOptions{})
 			return err
 		},
-		"abort": func() error { return up.Abort(within(w)) },
+		"abort": func() error { return up.Abort(testContext(w)) },
 	}
 }
 
@@ -126,7 +126,7 @@ func wireRefusals(w wire) {
 		{400, "InvalidArgument", objectstore.ErrInvalid},
 		{501, "NotImplemented", objectstore.ErrInvalid},
 	} {
-		w.p.Add(Spoil{Answer: S3Error(c.status, c.code)})
+		w.p.Add(Fault{Answer: S3Error(c.status, c.code)})
 		for op, call := range calls {
 			err := call()
 			want := c.want
@@ -137,7 +137,7 @@ func wireRefusals(w wire) {
 				}
 			}
 			if want != nil {
-				is(w, fmt.Sprintf("%s, %d %s", op, c.status, c.code), err, want)
+				requireErrorIs(w, fmt.Sprintf("%s, %d %s", op, c.status, c.code), err, want)
 			}
 			if err == nil || errors.Is(err, objectstore.ErrNotFound) {
 				w.Errorf("%s, %d %s: %v", op, c.status, c.code, err)
@@ -147,56 +147,56 @@ func wireRefusals(w wire) {
 				w.Errorf("%s, %d %s: the error has %d %s", op, c.status, c.code, e.Status, e.Code)
 			}
 		}
-		w.healed(len(calls)) // one attempt each, and Head's second one
+		w.healAndRequireFired(len(calls)) // one attempt each, and Head's second one
 	}
-	w.p.Add(Spoil{Answer: S3Error(412, "PreconditionFailed")})
-	is(w, "create, 412", calls["put"](), objectstore.ErrExists)
-	w.healed(1)
-	absent(w, w.direct, "new")
+	w.p.Add(Fault{Answer: S3Error(412, "PreconditionFailed")})
+	requireErrorIs(w, "create, 412", calls["put"](), objectstore.ErrExists)
+	w.healAndRequireFired(1)
+	requireAbsent(w, w.direct, "new")
 }
 
 // wireNotTheStore checks that a proxy's 404 is not treated as a missing object.
 func wireNotTheStore(w wire) {
 	put(w, w.direct, "o", Bytes(1000))
 	for _, status := range []int{404, 502, 503, 301} {
-		w.p.Add(Spoil{Answer: Page(status)})
+		w.p.Add(Fault{Answer: Page(status)})
 		for op, call := range w.calls() {
-			is(w, fmt.Sprintf("%s, page %d", op, status), call(), objectstore.ErrUnavailable)
+			requireErrorIs(w, fmt.Sprintf("%s, page %d", op, status), call(), objectstore.ErrUnavailable)
 		}
-		w.healed(11)
+		w.healAndRequireFired(11)
 	}
-	w.p.Add(Spoil{Match: Method(http.MethodHead, ""), Answer: Page(404)}) // GET says otherwise
-	_, err := w.b.Head(within(w), "o")
-	is(w, "head, contradicted", err, objectstore.ErrUnavailable)
-	w.healed(1)
+	w.p.Add(Fault{Match: Method(http.MethodHead, ""), Answer: Page(404)}) // GET says otherwise
+	_, err := w.b.Head(testContext(w), "o")
+	requireErrorIs(w, "head, contradicted", err, objectstore.ErrUnavailable)
+	w.healAndRequireFired(1)
 }
 
 func wireLostReply(w wire) {
 	data := objectstore.ContentOf(Bytes(50_000))
-	w.p.Add(Spoil{Match: Method(http.MethodPut, ""), Reply: Cut})
-	_, err := w.b.Put(within(w), "o", data, objectstore.PutOptions{})
-	is(w, "put", err, objectstore.ErrUnavailable)
-	w.healed(1)
-	_, err = objectstore.Verify(within(w), w.b, "o", objectstore.WantContent(data))
-	ok(w, err)
+	w.p.Add(Fault{Match: Method(http.MethodPut, ""), Reply: Cut})
+	_, err := w.b.Put(testContext(w), "o", data, objectstore.PutOptions{})
+	requireErrorIs(w, "put", err, objectstore.ErrUnavailable)
+	w.healAndRequireFired(1)
+	_, err = objectstore.Verify(testContext(w), w.b, "o", objectstore.WantContent(data))
+	requireOK(w, err)
 
 	r := retry.Wrap(w.b, retry.Config{FirstPause: time.Millisecond})
-	w.p.Add(Spoil{Match: Method(http.MethodPut, ""), Reply: Cut, Times: 1})
-	_, err = r.Put(within(w), "owner", data, create)
-	is(w, "create", err, objectstore.ErrUnavailable)
+	w.p.Add(Fault{Match: Method(http.MethodPut, ""), Reply: Cut, Times: 1})
+	_, err = r.Put(testContext(w), "owner", data, create)
+	requireErrorIs(w, "create", err, objectstore.ErrUnavailable)
 	if errors.Is(err, objectstore.ErrExists) {
 		w.Errorf("its own object was taken for another's: %v", err)
 	}
-	w.healed(1)
-	_, err = objectstore.Verify(within(w), w.b, "owner", objectstore.WantContent(data))
-	ok(w, err)
+	w.healAndRequireFired(1)
+	_, err = objectstore.Verify(testContext(w), w.b, "owner", objectstore.WantContent(data))
+	requireOK(w, err)
 
-	up, parts := begin(w, r, "u", Bytes(partSize+5))
-	w.p.Add(Spoil{Match: Method(http.MethodPost, "uploadId"), Reply: Cut, Times: 1})
-	_, err = up.Complete(within(w), parts, objectstore.PutOptions{})
-	ok(w, err)
-	w.healed(1)
-	equal(w, "completed once", get(w, w.direct, "u", objectstore.Whole), Bytes(partSize+5))
+	up, parts := uploadParts(w, r, "u", Bytes(partSize+5))
+	w.p.Add(Fault{Match: Method(http.MethodPost, "uploadId"), Reply: Cut, Times: 1})
+	_, err = up.Complete(testContext(w), parts, objectstore.PutOptions{})
+	requireOK(w, err)
+	w.healAndRequireFired(1)
+	requireEqual(w, "completed once", get(w, w.direct, "u", objectstore.Whole), Bytes(partSize+5))
 }
 
 func wireShortBody(w wire) {
@@ -204,78 +204,78 @@ func wireShortBody(w wire) {
 	put(w, w.direct, "o", data)
 	r := retry.Wrap(w.b, retry.Config{FirstPause: time.Millisecond})
 	for _, span := range []objectstore.Range{objectstore.Whole, span(1000, 200_000)} {
-		w.p.Add(Spoil{Match: Method(http.MethodGet, ""), Reply: Body(Half, false)})
+		w.p.Add(Fault{Match: Method(http.MethodGet, ""), Reply: Body(Half, false)})
 		_, err := w.read(w.b, "o", span)
-		is(w, fmt.Sprint(span), err, objectstore.ErrUnavailable)
-		w.healed(1)
-		w.p.Add(Spoil{Match: Method(http.MethodGet, ""), Reply: Body(Half, false), Times: 2})
+		requireErrorIs(w, fmt.Sprint(span), err, objectstore.ErrUnavailable)
+		w.healAndRequireFired(1)
+		w.p.Add(Fault{Match: Method(http.MethodGet, ""), Reply: Body(Half, false), Times: 2})
 		got, err := w.read(r, "o", span)
-		ok(w, err)
-		w.healed(2)
-		equal(w, "resumed", got, get(w, w.direct, "o", span))
+		requireOK(w, err)
+		w.healAndRequireFired(2)
+		requireEqual(w, "resumed", got, get(w, w.direct, "o", span))
 	}
 }
 
 func wireHang(w wire) {
 	data := Bytes(300_000)
 	put(w, w.direct, "o", data)
-	w.p.Add(Spoil{Match: Method(http.MethodGet, ""), Reply: Body(Half, true)})
+	w.p.Add(Fault{Match: Method(http.MethodGet, ""), Reply: Body(Half, true)})
 	ctx, cancel := context.WithTimeout(w.Context(), 300*time.Millisecond)
 	defer cancel()
 	rc, _, err := w.b.Get(ctx, "o", objectstore.Whole)
-	ok(w, err)
+	requireOK(w, err)
 	_, err = io.Copy(io.Discard, rc)
-	is(w, "body", err, context.DeadlineExceeded)
-	is(w, "body", err, objectstore.ErrUnavailable)
+	requireErrorIs(w, "body", err, context.DeadlineExceeded)
+	requireErrorIs(w, "body", err, objectstore.ErrUnavailable)
 	_ = rc.Close()
-	w.healed(1)
-	w.p.Add(Spoil{Match: Method(http.MethodGet, ""), Reply: Body(Half, true), Times: 1})
+	w.healAndRequireFired(1)
+	w.p.Add(Fault{Match: Method(http.MethodGet, ""), Reply: Body(Half, true), Times: 1})
 	got, err := w.read(retry.Wrap(w.b, retry.Config{IdleTimeout: 300 * time.Millisecond, FirstPause: time.Millisecond}), "o", objectstore.Whole)
-	ok(w, err)
-	equal(w, "resumed", got, data)
-	w.healed(1)
+	requireOK(w, err)
+	requireEqual(w, "resumed", got, data)
+	w.healAndRequireFired(1)
 }
 
 func wireWrongBody(w wire) {
 	put(w, w.direct, "o", Bytes(300_000))
-	w.p.Add(Spoil{Match: Method(http.MethodGet, ""), Reply: Whole(Flip)})
+	w.p.Add(Fault{Match: Method(http.MethodGet, ""), Reply: Whole(Flip)})
 	_, err := w.read(w.b, "o", objectstore.Whole)
-	is(w, "whole", err, objectstore.ErrCorrupt)
+	requireErrorIs(w, "whole", err, objectstore.ErrCorrupt)
 	got, err := w.read(w.b, "o", span(0, 1000))
-	ok(w, err) // a part is the caller's to verify
+	requireOK(w, err) // a part is the caller's to verify
 	if bytes.Equal(got, Bytes(300_000)[:1000]) {
 		w.Error("the fault did nothing")
 	}
-	w.healed(2)
+	w.healAndRequireFired(2)
 }
 
 // wireWrongRequest checks that data corrupted in transit is rejected and resent.
 func wireWrongRequest(w wire) {
 	data := objectstore.ContentOf(Bytes(50_000))
-	w.p.Add(Spoil{Match: Method(http.MethodPut, ""), Request: FlipRequest})
-	_, err := w.b.Put(within(w), "o", data, objectstore.PutOptions{})
-	is(w, "put", err, objectstore.ErrCorrupt)
-	up, err := w.b.StartUpload(within(w), "u", objectstore.PutOptions{})
-	ok(w, err)
-	_, err = up.PutPart(within(w), 1, data)
-	is(w, "put part", err, objectstore.ErrCorrupt)
-	w.healed(2)
-	absent(w, w.direct, "o")
+	w.p.Add(Fault{Match: Method(http.MethodPut, ""), Request: FlipRequest})
+	_, err := w.b.Put(testContext(w), "o", data, objectstore.PutOptions{})
+	requireErrorIs(w, "put", err, objectstore.ErrCorrupt)
+	up, err := w.b.StartUpload(testContext(w), "u", objectstore.PutOptions{})
+	requireOK(w, err)
+	_, err = up.PutPart(testContext(w), 1, data)
+	requireErrorIs(w, "put part", err, objectstore.ErrCorrupt)
+	w.healAndRequireFired(2)
+	requireAbsent(w, w.direct, "o")
 	r := retry.Wrap(w.b, retry.Config{FirstPause: time.Millisecond})
-	w.p.Add(Spoil{Match: Method(http.MethodPut, ""), Request: FlipRequest, Times: 1})
-	_, err = r.Put(within(w), "o", data, create)
-	ok(w, err)
-	w.healed(1)
-	equal(w, "sent again", get(w, w.direct, "o", objectstore.Whole), Bytes(50_000))
+	w.p.Add(Fault{Match: Method(http.MethodPut, ""), Request: FlipRequest, Times: 1})
+	_, err = r.Put(testContext(w), "o", data, create)
+	requireOK(w, err)
+	w.healAndRequireFired(1)
+	requireEqual(w, "sent again", get(w, w.direct, "o", objectstore.Whole), Bytes(50_000))
 }
 
-// wireRot: a byte that changed on the server's disk.
-func wireRot(w wire) {
+// wireStoredCorruption: a byte that changed on the server's disk.
+func wireStoredCorruption(w wire) {
 	put(w, w.b, "dir/o", Bytes(50_000))
 	w.g.Damage(w, w.bucket, "dir/o", 25_000)
 	_, err := w.read(w.b, "dir/o", objectstore.Whole)
-	is(w, "get", err, objectstore.ErrCorrupt)
-	is(w, "read back", objectstore.ReadBack(within(w), w.b, "dir/o", objectstore.WantContent(objectstore.ContentOf(Bytes(50_000)))), objectstore.ErrCorrupt)
+	requireErrorIs(w, "get", err, objectstore.ErrCorrupt)
+	requireErrorIs(w, "read back", objectstore.ReadBack(testContext(w), w.b, "dir/o", objectstore.WantContent(objectstore.ContentOf(Bytes(50_000)))), objectstore.ErrCorrupt)
 }
 
 func wireDeleteLies(w wire) {
@@ -289,43 +289,43 @@ func wireDeleteLies(w wire) {
 		}
 	}
 	keys := []string{"a", "b"}
-	w.p.Add(Spoil{Match: Method(http.MethodPost, ""), Answer: answer("<Deleted><Key>a</Key></Deleted><Deleted><Key>b</Key></Deleted>")})
-	ok(w, errors.Join(w.b.Delete(within(w), keys)...))
-	for i, err := range objectstore.DeleteAndVerify(within(w), w.b, keys) {
-		is(w, keys[i], err, objectstore.ErrStillThere)
+	w.p.Add(Fault{Match: Method(http.MethodPost, ""), Answer: answer("<Deleted><Key>a</Key></Deleted><Deleted><Key>b</Key></Deleted>")})
+	requireOK(w, errors.Join(w.b.Delete(testContext(w), keys)...))
+	for i, err := range objectstore.DeleteAndVerify(testContext(w), w.b, keys) {
+		requireErrorIs(w, keys[i], err, objectstore.ErrStillThere)
 	}
-	w.healed(2)
-	w.p.Add(Spoil{Match: Method(http.MethodPost, ""), Answer: answer("<Deleted><Key>a</Key></Deleted>")})
-	errs := w.b.Delete(within(w), keys)
-	ok(w, errs[0])
-	is(w, "key that is not named", errs[1], objectstore.ErrUnavailable)
-	w.healed(1)
-	w.p.Add(Spoil{Match: Method(http.MethodPost, ""), Answer: answer("<Error><Key>a</Key><Code>AccessDenied</Code></Error><Error><Key>b</Key><Code>SlowDown</Code></Error>")})
-	errs = w.b.Delete(within(w), keys)
-	is(w, "key with an error", errs[0], objectstore.ErrDenied)
-	is(w, "key with an error", errs[1], objectstore.ErrThrottled)
-	w.healed(1)
+	w.healAndRequireFired(2)
+	w.p.Add(Fault{Match: Method(http.MethodPost, ""), Answer: answer("<Deleted><Key>a</Key></Deleted>")})
+	errs := w.b.Delete(testContext(w), keys)
+	requireOK(w, errs[0])
+	requireErrorIs(w, "key that is not named", errs[1], objectstore.ErrUnavailable)
+	w.healAndRequireFired(1)
+	w.p.Add(Fault{Match: Method(http.MethodPost, ""), Answer: answer("<Error><Key>a</Key><Code>AccessDenied</Code></Error><Error><Key>b</Key><Code>SlowDown</Code></Error>")})
+	errs = w.b.Delete(testContext(w), keys)
+	requireErrorIs(w, "key with an error", errs[0], objectstore.ErrDenied)
+	requireErrorIs(w, "key with an error", errs[1], objectstore.ErrThrottled)
+	w.healAndRequireFired(1)
 }
 
 // wireCompleteFails covers a 200 response with an error in its body.
 func wireCompleteFails(w wire) {
-	up, parts := begin(w, w.b, "u", Bytes(1000))
+	up, parts := uploadParts(w, w.b, "u", Bytes(1000))
 	for code, want := range map[string]error{"InternalError": objectstore.ErrUnavailable, "SlowDown": objectstore.ErrThrottled} {
-		w.p.Add(Spoil{Match: Method(http.MethodPost, "uploadId"), Answer: S3Error(200, code)})
-		_, err := up.Complete(within(w), parts, objectstore.PutOptions{})
-		is(w, "complete, 200 "+code, err, want)
-		w.healed(1)
+		w.p.Add(Fault{Match: Method(http.MethodPost, "uploadId"), Answer: S3Error(200, code)})
+		_, err := up.Complete(testContext(w), parts, objectstore.PutOptions{})
+		requireErrorIs(w, "complete, 200 "+code, err, want)
+		w.healAndRequireFired(1)
 	}
-	absent(w, w.direct, "u")
-	_, err := up.Complete(within(w), parts, objectstore.PutOptions{})
-	ok(w, err)
+	requireAbsent(w, w.direct, "u")
+	_, err := up.Complete(testContext(w), parts, objectstore.PutOptions{})
+	requireOK(w, err)
 }
 
 // wireEndless checks that an endless response uses bounded memory.
 func wireEndless(w wire) {
 	put(w, w.direct, "o", nil)
 	var sent atomic.Int64
-	w.p.Add(Spoil{Answer: func(rw http.ResponseWriter, r *http.Request) {
+	w.p.Add(Fault{Answer: func(rw http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
 		rw.Header().Set("Content-Type", "application/xml")
 		_, err := io.WriteString(rw, `<?xml version="1.0" encoding="UTF-8"?><ListBucketResult><Prefix>`)
@@ -333,12 +333,12 @@ func wireEndless(w wire) {
 			_, err = rw.Write(junk)
 		}
 	}})
-	_, err := w.b.List(within(w), "", "", 0)
-	is(w, "list", err, objectstore.ErrUnavailable)
-	is(w, "delete", w.b.Delete(within(w), []string{"o"})[0], objectstore.ErrUnavailable)
-	_, err = w.b.ListUploads(within(w), "", "", 0)
-	is(w, "uploads", err, objectstore.ErrUnavailable)
-	w.healed(3)
+	_, err := w.b.List(testContext(w), "", "", 0)
+	requireErrorIs(w, "list", err, objectstore.ErrUnavailable)
+	requireErrorIs(w, "delete", w.b.Delete(testContext(w), []string{"o"})[0], objectstore.ErrUnavailable)
+	_, err = w.b.ListUploads(testContext(w), "", "", 0)
+	requireErrorIs(w, "uploads", err, objectstore.ErrUnavailable)
+	w.healAndRequireFired(3)
 	if n := sent.Load(); n > 100<<20 {
 		w.Errorf("three answers were read for %d bytes", n)
 	}
@@ -348,8 +348,8 @@ func wireEndless(w wire) {
 func wireEmptyPages(w wire) {
 	put(w, w.direct, "a", nil)
 	put(w, w.direct, "b", nil)
-	_, err := w.direct.StartUpload(within(w), "u", objectstore.PutOptions{})
-	ok(w, err)
+	_, err := w.direct.StartUpload(testContext(w), "u", objectstore.PutOptions{})
+	requireOK(w, err)
 	page := func(body string) func(http.ResponseWriter, *http.Request) {
 		return func(rw http.ResponseWriter, _ *http.Request) {
 			rw.Header().Set("Content-Type", "application/xml")
@@ -363,49 +363,49 @@ func wireEmptyPages(w wire) {
 		return `<ListBucketResult><IsTruncated>true</IsTruncated>` + next + `</ListBucketResult>`
 	}
 	second := page(`<ListBucketResult><IsTruncated>false</IsTruncated><Contents><Key>b</Key><Size>0</Size></Contents></ListBucketResult>`)
-	w.p.Add(Spoil{Match: first("list-type=2", "continuation-token"), Answer: page(more(`<NextContinuationToken>on</NextContinuationToken>`))})
-	w.p.Add(Spoil{Match: Method(http.MethodGet, "continuation-token=on"), Answer: second})
-	got, err := w.b.List(within(w), "", "a", 0)
-	ok(w, err)
+	w.p.Add(Fault{Match: first("list-type=2", "continuation-token"), Answer: page(more(`<NextContinuationToken>on</NextContinuationToken>`))})
+	w.p.Add(Fault{Match: Method(http.MethodGet, "continuation-token=on"), Answer: second})
+	got, err := w.b.List(testContext(w), "", "a", 0)
+	requireOK(w, err)
 	if len(got.Objects) != 1 || got.Objects[0].Key != "b" || got.More {
 		w.Errorf("behind an empty page there is %+v", got)
 	}
-	w.healed(2)
-	w.p.Add(Spoil{Match: Method(http.MethodGet, "list-type=2"), Answer: page(more(""))})
-	_, err = w.b.List(within(w), "", "", 0)
-	is(w, "no way on", err, objectstore.ErrUnavailable)
-	w.healed(1)
+	w.healAndRequireFired(2)
+	w.p.Add(Fault{Match: Method(http.MethodGet, "list-type=2"), Answer: page(more(""))})
+	_, err = w.b.List(testContext(w), "", "", 0)
+	requireErrorIs(w, "no way on", err, objectstore.ErrUnavailable)
+	w.healAndRequireFired(1)
 
-	w.p.Add(Spoil{Match: Method(http.MethodGet, "uploads"), Times: 1,
+	w.p.Add(Fault{Match: Method(http.MethodGet, "uploads"), Times: 1,
 		Answer: page(`<ListMultipartUploadsResult><IsTruncated>true</IsTruncated><NextKeyMarker>t</NextKeyMarker></ListMultipartUploadsResult>`)})
-	up, err := w.b.ListUploads(within(w), "", "", 0)
-	ok(w, err)
+	up, err := w.b.ListUploads(testContext(w), "", "", 0)
+	requireOK(w, err)
 	if len(up.Uploads) != 1 || up.Uploads[0].Key != "u" {
 		w.Errorf("behind an empty page there is %+v", up)
 	}
-	w.healed(1)
+	w.healAndRequireFired(1)
 }
 
 func wireCredentials(w wire) {
 	b := w.d.Open(w.T, w.g, w.g.URL, w.bucket, true)
-	_, err := b.Put(within(w), "o", objectstore.ContentOf(nil), objectstore.PutOptions{})
-	is(w, "put", err, objectstore.ErrDenied)
-	_, _, err = b.Get(within(w), "o", objectstore.Whole)
-	is(w, "get", err, objectstore.ErrDenied)
-	_, err = b.Head(within(w), "o")
-	is(w, "head", err, objectstore.ErrDenied)
-	_, err = b.List(within(w), "", "", 0)
-	is(w, "list", err, objectstore.ErrDenied)
+	_, err := b.Put(testContext(w), "o", objectstore.ContentOf(nil), objectstore.PutOptions{})
+	requireErrorIs(w, "put", err, objectstore.ErrDenied)
+	_, _, err = b.Get(testContext(w), "o", objectstore.Whole)
+	requireErrorIs(w, "get", err, objectstore.ErrDenied)
+	_, err = b.Head(testContext(w), "o")
+	requireErrorIs(w, "head", err, objectstore.ErrDenied)
+	_, err = b.List(testContext(w), "", "", 0)
+	requireErrorIs(w, "list", err, objectstore.ErrDenied)
 	if err != nil && strings.Contains(err.Error(), w.g.Secret) {
 		w.Errorf("the error shows a secret: %v", err)
 	}
 }
 
-func wireNobodyThere(w wire) {
+func wireConnectionRefused(w wire) {
 	b := w.d.Open(w.T, w.g, Refused(w), w.bucket, false)
-	_, err := b.Head(within(w), "o")
-	is(w, "head", err, objectstore.ErrUnavailable)
-	_, err = b.Put(within(w), "o", objectstore.ContentOf(Bytes(10)), create)
-	is(w, "put", err, objectstore.ErrUnavailable)
-	is(w, "delete", b.Delete(within(w), []string{"o"})[0], objectstore.ErrUnavailable)
+	_, err := b.Head(testContext(w), "o")
+	requireErrorIs(w, "head", err, objectstore.ErrUnavailable)
+	_, err = b.Put(testContext(w), "o", objectstore.ContentOf(Bytes(10)), create)
+	requireErrorIs(w, "put", err, objectstore.ErrUnavailable)
+	requireErrorIs(w, "delete", b.Delete(testContext(w), []string{"o"})[0], objectstore.ErrUnavailable)
 }

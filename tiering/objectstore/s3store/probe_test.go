@@ -49,8 +49,8 @@ func TestRules(t *testing.T) {
 					fmt.Fprintf(w, "<LifecycleConfiguration>%s</LifecycleConfiguration>", c.rules)
 				}
 			}
-			p.Add(objecttest.Spoil{Match: objecttest.Method(http.MethodGet, "lifecycle"), Answer: answer})
-			p.Add(objecttest.Spoil{Match: objecttest.Method(http.MethodGet, "versioning"), Answer: func(w http.ResponseWriter, _ *http.Request) {
+			p.Add(objecttest.Fault{Match: objecttest.Method(http.MethodGet, "lifecycle"), Answer: answer})
+			p.Add(objecttest.Fault{Match: objecttest.Method(http.MethodGet, "versioning"), Answer: func(w http.ResponseWriter, _ *http.Request) {
 				fmt.Fprintf(w, "<VersioningConfiguration>%s</VersioningConfiguration>", c.versioning)
 			}})
 			got, err := b.Rules(t.Context(), "malachi/")
@@ -81,7 +81,7 @@ func TestPutDamaged(t *testing.T) {
 		if sums == s3store.NoChecksums {
 			continue
 		}
-		p.Add(objecttest.Spoil{Match: objecttest.Method(http.MethodPut, ""), Answer: func(http.ResponseWriter, *http.Request) {}})
+		p.Add(objecttest.Fault{Match: objecttest.Method(http.MethodPut, ""), Answer: func(http.ResponseWriter, *http.Request) {}})
 		if err := b.PutDamaged(t.Context(), "o"); err != nil || p.Heal() != 1 {
 			t.Errorf("%s: a store that takes everything: %v", sums, err)
 		}

@@ -35,7 +35,7 @@ func TestCorruptionIsDetectedWithoutCRC32C(t *testing.T) {
 		b := open(t, g, s3store.Config{Bucket: g.Bucket(t), Endpoint: p.URL, Checksums: sums})
 		c := objectstore.ContentOf(objecttest.Bytes(10_000))
 		var shown atomic.Value
-		p.Add(objecttest.Spoil{Match: objecttest.Method(http.MethodPut, ""), Request: func(r *http.Request) {
+		p.Add(objecttest.Fault{Match: objecttest.Method(http.MethodPut, ""), Request: func(r *http.Request) {
 			shown.Store(r.Header.Clone())
 			if sums == s3store.NoChecksums { // the signature covers the bytes: damage them so that nobody on the way minds
 				return
@@ -43,7 +43,7 @@ func TestCorruptionIsDetectedWithoutCRC32C(t *testing.T) {
 			objecttest.FlipRequest(r)
 		}})
 		if sums == s3store.NoChecksums {
-			p.Add(objecttest.Spoil{Match: objecttest.Method(http.MethodGet, ""), Reply: objecttest.Whole(objecttest.Flip)})
+			p.Add(objecttest.Fault{Match: objecttest.Method(http.MethodGet, ""), Reply: objecttest.Whole(objecttest.Flip)})
 		}
 		_, err := b.Put(t.Context(), "o", c, objectstore.PutOptions{})
 		if !errors.Is(err, objectstore.ErrCorrupt) {
@@ -64,12 +64,12 @@ func TestHeaders(t *testing.T) {
 	g := objecttest.StartGateway(t)
 	p := objecttest.StartProxy(t, g.URL)
 	var put, start atomic.Value
-	p.Add(objecttest.Spoil{Match: objecttest.Method(http.MethodPut, ""), Answer: func(w http.ResponseWriter, r *http.Request) {
+	p.Add(objecttest.Fault{Match: objecttest.Method(http.MethodPut, ""), Answer: func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
 		put.Store(r.Header.Clone())
 		w.Header().Set("X-Amz-Checksum-Crc32c", r.Header.Get("X-Amz-Checksum-Crc32c"))
 	}})
-	p.Add(objecttest.Spoil{Match: objecttest.Method(http.MethodPost, "uploads"), Answer: func(w http.ResponseWriter, r *http.Request) {
+	p.Add(objecttest.Fault{Match: objecttest.Method(http.MethodPost, "uploads"), Answer: func(w http.ResponseWriter, r *http.Request) {
 		start.Store(r.Header.Clone())
 		fmt.Fprint(w, `<InitiateMultipartUploadResult><UploadId>id</UploadId></InitiateMultipartUploadResult>`)
 	}})
@@ -113,14 +113,14 @@ func TestExpiredCredentialsAreRefreshed(t *testing.T) {
 		return aws.Credentials{AccessKeyID: g.Access, SecretAccessKey: g.Secret, CanExpire: true, Expires: time.Now().Add(time.Hour)}, nil
 	}))
 	b := retry.Wrap(openWith(t, s3store.Config{Bucket: g.Bucket(t), Endpoint: p.URL}, g, creds), retry.Config{FirstPause: time.Millisecond})
-	p.Add(objecttest.Spoil{Answer: objecttest.S3Error(400, "ExpiredToken"), Times: 1})
+	p.Add(objecttest.Fault{Answer: objecttest.S3Error(400, "ExpiredToken"), Times: 1})
 	if _, err := b.Put(t.Context(), "o", objectstore.ContentOf(nil), objectstore.PutOptions{}); err != nil {
 		t.Error(err)
 	}
 	if n := asked.Load(); n != 2 || p.Heal() != 1 {
 		t.Errorf("credentials were asked for %d times", n)
 	}
-	p.Add(objecttest.Spoil{Answer: objecttest.S3Error(400, "ExpiredToken")}) // for good, and asked by HEAD, which has no words
+	p.Add(objecttest.Fault{Answer: objecttest.S3Error(400, "ExpiredToken")}) // for good, and asked by HEAD, which has no words
 	_, err := b.Head(t.Context(), "o")
 	if !errors.Is(err, objectstore.ErrDenied) || errors.Is(err, objectstore.ErrNotFound) || !strings.Contains(err.Error(), "ExpiredToken") {
 		t.Errorf("head: %v", err)
