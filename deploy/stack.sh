@@ -67,5 +67,5 @@ test "$(./bin/malachi consume stack --exit-at-end 2>/dev/null | wc -l)" = 1000
 find "$data/buckets/malachi" -name '*.seg' | grep -q .
 up() { curl -fsG "http://127.0.0.1:$prometheus/api/v1/query" --data-urlencode 'query=sum(malachi_ready_ratio)' | grep -q '"3"\]'; }
 ! command -v prometheus >/dev/null || soon up
-soon grep -q "Body: Str(cluster founded)" "$data/collector.log"
+soon grep -q "Body: Str(cluster bootstrapped)" "$data/collector.log"
 echo "the stack works"

@@ -100,7 +100,7 @@ func TestCollector(t *testing.T) {
 					t.Fatalf("%v: %s", err, text)
 				}
 			}
-			until(t, full, "deployment.environment.name: Str("+name+")", "produce "+name, "quorum "+name, "0af7651916cd43dd8448eb211c80319c", "Body: Str(cluster founded)")
+			until(t, full, "deployment.environment.name: Str("+name+")", "produce "+name, "quorum "+name, "0af7651916cd43dd8448eb211c80319c", "Body: Str(cluster bootstrapped)")
 			until(t, short, "deployment.environment.name: Str("+name+")", "malachi.disk.free", "malachi.topic.produce.records")
 		})
 	}

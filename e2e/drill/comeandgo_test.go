@@ -168,7 +168,7 @@ func TestLostMajority(t *testing.T) {
 		b.launch()
 	}
 	for _, b := range lost {
-		b.endsRefused(0, "a folder that was given up", "was removed from the cluster")
+		b.endsRefused(0, "recovery declared it lost", "was removed from the cluster")
 	}
 	u.grow(t, 200)
 	stop()

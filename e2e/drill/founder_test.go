@@ -98,7 +98,7 @@ func founderLosesItsDisk(t *testing.T, stopped, bucket bool) {
 	if c.segmentsAt(first, topic) == nil {
 		t.Error("it does not know the topic")
 	}
-	if !strings.Contains(first.log.String(), "in cluster "+cluster+", which it has joined at ") {
+	if !strings.Contains(first.log.String(), "in cluster "+cluster+", which it joined at ") {
 		t.Error("it does not say that it has joined")
 	}
 }

@@ -56,7 +56,7 @@ var procedures = []struct {
 	{"Lost disk", []string{` down for `, `(?m)^\w+ +\d+ +decommissioning +down for `}},
 	{"Remove brokers", []string{`has left the cluster`}},
 	{"Scale a topic", nil},
-	{"Lost quorum", []string{`exit code 6`, `none answers this broker`, `(declared lost: .*\n.*){2}`, `(?m)^recovered`, `(?m)^third`}},
+	{"Lost quorum", []string{`exit code 6`, `shows cached data`, `(declared lost: .*\n.*){2}`, `(?m)^recovered`, `(?m)^third`}},
 	{"Shrink to one broker", []string{`(?m)^root +\S+ +\w+ +- `}},
 }
 

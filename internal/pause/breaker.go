@@ -6,12 +6,12 @@ import (
 	"time"
 )
 
-// WarnInterval is between two warnings of the same kind.
+// WarnInterval is the minimum time between two warnings of the same kind.
 const WarnInterval = time.Minute
 
-// Breaker is a pause that doubles with each failure. Its methods are safe for concurrent use.
+// Breaker is a circuit breaker whose open period doubles with each consecutive failure. It is safe for concurrent use.
 type Breaker struct {
-	First, Last time.Duration // the shortest pause and the longest; default 1 s and 1 min
+	First, Last time.Duration // shortest and longest open period; default 1 s and 1 min
 
 	mu    sync.Mutex
 	until time.Time
@@ -19,7 +19,7 @@ type Breaker struct {
 	why   error
 }
 
-// Trip begins a pause, and keeps why.
+// Trip opens the breaker and saves err.
 func (b *Breaker) Trip(now time.Time, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -28,14 +28,14 @@ func (b *Breaker) Trip(now time.Time, err error) {
 	b.until, b.why = now.Add(b.pause), err
 }
 
-// Reset ends the pause.
+// Reset closes the breaker and clears its error.
 func (b *Breaker) Reset() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.pause, b.until, b.why = 0, time.Time{}, nil
 }
 
-// Observe is Failed or Worked.
+// Observe calls Trip if err is not nil, and Reset otherwise.
 func (b *Breaker) Observe(now time.Time, err error) {
 	if err != nil {
 		b.Trip(now, err)
@@ -44,14 +44,14 @@ func (b *Breaker) Observe(now time.Time, err error) {
 	}
 }
 
-// SetError keeps why something failed that is no reason to wait.
+// SetError saves an error without opening the breaker.
 func (b *Breaker) SetError(err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.why = err
 }
 
-// IsOpen reports whether a pause lasts. Of a nil Breaker none does.
+// IsOpen reports whether attempts should wait. A nil Breaker is never open.
 func (b *Breaker) IsOpen(now time.Time) bool {
 	if b == nil {
 		return false
@@ -61,7 +61,7 @@ func (b *Breaker) IsOpen(now time.Time) bool {
 	return now.Before(b.until)
 }
 
-// LastError is the last failure, or nil if something has worked since.
+// LastError returns the last failure, or nil after a Reset.
 func (b *Breaker) LastError() error {
 	b.mu.Lock()
 	defer b.mu.Unlock()

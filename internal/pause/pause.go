@@ -1,4 +1,4 @@
-// Package pause waits for a time or for the end of a context, whichever comes first, and says how long to wait between attempts.
+// Package pause provides cancelable sleeps, exponential backoff and a circuit breaker.
 package pause
 
 import (
@@ -18,7 +18,7 @@ func For(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// ScanInterval is how long to rest from a look over everything that is there, and took a time: every, or longer if the looks took more than a hundredth of the time otherwise, up to most.
+// ScanInterval returns the delay before the next periodic scan. It is at least every, and grows up to most so that scans take no more than 1% of the time.
 func ScanInterval(took, every, most time.Duration) time.Duration {
 	return min(max(every, 100*took), max(every, most))
 }

@@ -1,5 +1,4 @@
-// Package admin is the public AdminService of a broker: topics, ranges, segments and the cluster's state, read from and written to the
-// control plane. It holds no state between calls and starts no goroutine.
+// Package admin implements the public AdminService: topics, ranges, segments, policies, tiered storage and cluster status. No state or goroutine outlives the calls that use it.
 package admin
 
 import (
@@ -20,7 +19,7 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// ControlPlane is what the service needs of the metadata.
+// ControlPlane reads and changes the metadata.
 type ControlPlane interface {
 	CreateTopic(context.Context, controlplane.NewTopic) (*metadata.Topic, error)
 	UpdateTopic(context.Context, controlplane.TopicUpdate) (*metadata.Topic, error)
@@ -28,22 +27,22 @@ type ControlPlane interface {
 	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	ListTopics(ctx context.Context, prefix, after string, limit int) ([]*metadata.Topic, bool, error)
 	ReadBrokers(context.Context) ([]root.Broker, error)
-	// CachedState is what was last applied here of what is cluster-wide. Not to be written to.
+	// CachedState returns the cached root state. The caller must not modify it.
 	CachedState() *root.State
 	Status() controlplane.Status
 	PauseTiering(ctx context.Context, paused bool) error
 }
 
-// Local is what the record does not say of ranges and segments.
+// Local provides the live state of ranges and segments, which is not in the metadata.
 type Local interface {
-	// Committed asks the primaries of open segments for their ends. One that does not answer soon is missing.
+	// Committed asks the primaries of open segments for their committed ends. It omits those that time out.
 	Committed(context.Context, []*metadata.Segment) map[storage.SegmentID]storage.End
 	Blocked(storage.RangeID) string
 }
 
-// State is how a broker's storage is.
+// State is the storage state of a broker.
 type State struct {
-	// Name is "serving", "storage_failed" or "disk_full"; empty if it is not known.
+	// Name is "serving", "storage_failed", "disk_full", "disk_hung" or "degraded", or empty if unknown.
 	Name string
 	// DiskFree and DiskTotal are bytes.
 	DiskFree, DiskTotal uint64
@@ -57,12 +56,12 @@ type Deps struct {
 	Local        Local
 	Tier         Tier
 	Restore      Restore
-	// Sweep removes from buckets what recorded facts condemn: see sweep.Service.Buckets.
+	// Sweep garbage-collects the buckets. See sweep.Service.Buckets.
 	Sweep func(ctx context.Context, dryRun bool) ([]sweep.Swept, error)
-	// Plan is what is to be uploaded, evicted and deleted of a topic if it is kept by a policy.
+	// Plan returns the uploads, evictions and deletions that a policy would cause for a topic.
 	Plan    func(*metadata.Topic, root.Policy) tiering.Plan
 	Version string
-	// Buckets are those that callers may name.
+	// Buckets restricts the buckets that callers may use.
 	Buckets Buckets
 }
 
@@ -97,7 +96,7 @@ func (s *Service) CreateTopic(ctx context.Context, req *v1.CreateTopicRequest) (
 	return &v1.CreateTopicResponse{Topic: topicToProto(t)}, nil
 }
 
-// nonceOf folds a client's nonce, any text, into 128 bits. Empty: none.
+// nonceOf hashes a client's nonce to 128 bits. An empty string gives the zero nonce.
 func nonceOf(s string) (n metadata.Nonce) {
 	if s != "" {
 		sum := sha256.Sum256([]byte(s))
@@ -204,7 +203,7 @@ func (s *Service) rangeOf(r *metadata.Range, committed map[storage.SegmentID]sto
 	return out
 }
 
-// UpdateTopic changes what is set.
+// UpdateTopic changes the fields that the request sets.
 func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error) {
 	if err := validName(req.GetName()); err != nil {
 		return nil, err
@@ -217,7 +216,7 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 	u.Policy = req.Policy
 	of := u.Labels != nil || u.DeletionProtection != nil || u.Policy != nil
 	if !of && req.Ranges == nil {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "update topic %s: nothing to change is set", req.GetName())
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "update topic %s: the request sets nothing to change", req.GetName())
 	}
 	if n := req.GetRanges(); req.Ranges != nil && metadata.ValidRanges(int64(n)) != nil {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d ranges: want a power of two, 1 to %d", n, metadata.MaxActiveRanges)

@@ -14,10 +14,10 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
-// Buckets are URLs of the buckets and folders that callers may name, each with all that lies below. Empty: any.
+// Buckets is an allowlist of bucket and directory URLs, each including everything below it. An empty list allows all.
 type Buckets []string
 
-// Check refuses what is no list of such URLs.
+// Check validates the URLs.
 func (b Buckets) Check() error {
 	for _, url := range b {
 		if err := validateBucketURL(url); err != nil {
@@ -27,16 +27,16 @@ func (b Buckets) Check() error {
 	return nil
 }
 
-// validateBucketURL refuses what is no URL of a bucket, and a folder that would be another one for a broker that was started elsewhere.
+// validateBucketURL rejects malformed URLs, and relative paths, which would depend on a broker's working directory.
 func validateBucketURL(url string) error {
 	t, err := bucketurl.Parse(url)
 	if err == nil && t.Dir != nil && !filepath.IsAbs(t.Dir.Path) {
-		err = fmt.Errorf("dir:%s: name the whole path: every broker reads it: %w", t.Dir.Path, storage.ErrInvalid)
+		err = fmt.Errorf("dir:%s: use an absolute path, because every broker reads it: %w", t.Dir.Path, storage.ErrInvalid)
 	}
 	return err
 }
 
-// Allow refuses a bucket that none of the list holds. What is no URL of a bucket is left to who reads it.
+// Allow rejects a bucket that is not on the list. It ignores malformed URLs, which fail when they are opened.
 func (b Buckets) Allow(url string) error {
 	t, err := bucketurl.Parse(url)
 	if err != nil || len(b) == 0 {
@@ -48,10 +48,10 @@ func (b Buckets) Allow(url string) error {
 		}
 	}
 	return rpc.Fail(v1.Reason_INVALID_ARGUMENT, map[string]string{"config_key": "allowed_buckets"},
-		"bucket %s is not one that callers may name: see allowed_buckets in the broker's configuration", url)
+		"bucket %s is not allowed: see allowed_buckets in the broker's configuration", url)
 }
 
-// flattenAllowError puts all that was added to an error of Allow into its text: callers get no other, and would not know where the bucket comes from that they have not named.
+// flattenAllowError moves the wrapping context of an Allow error into its text. Clients see only that text, and need to know where the bucket came from.
 func flattenAllowError(err error) error {
 	own, ok := errors.AsType[*rpc.Error](err)
 	if !ok || own.Metadata["config_key"] != "allowed_buckets" {
@@ -60,7 +60,7 @@ func flattenAllowError(err error) error {
 	return &rpc.Error{Reason: own.Reason, Text: err.Error(), Metadata: own.Metadata}
 }
 
-// containsBucket reports whether the other bucket is this one, or a part of it. How it is called (region, class, encryption) does not matter, where it is does.
+// containsBucket reports whether other is b or is located within it. Options such as region, storage class and encryption are ignored.
 func containsBucket(b, other bucketurl.Target) bool {
 	switch {
 	case b.Dir != nil && other.Dir != nil:
@@ -77,7 +77,7 @@ func containsPath(path, other, separator string) bool {
 	return path == "" || path == other || strings.HasPrefix(other, strings.TrimSuffix(path, separator)+separator)
 }
 
-// sources are the buckets that restores read now, so that each is closed after its last reader.
+// sources counts the references to the buckets that restores are reading, and closes each after its last use.
 type sources struct {
 	mu sync.Mutex
 	of map[string]*sourceRefs
@@ -85,10 +85,10 @@ type sources struct {
 
 type sourceRefs struct {
 	calls  int
-	closed chan struct{} // made when the last call has ended, closed when the bucket is
+	closed chan struct{} // created when closing starts, closed when it ends
 }
 
-// acquireSource notes a reader of a bucket, once nobody closes it. done ends that, and closes the bucket if it was the last.
+// acquireSource adds a reference to a bucket, after waiting for a close in progress. done releases it.
 func (s *sources) acquireSource(ctx context.Context, url string, closeIt func(context.Context, string) error) (done func() error, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -132,14 +132,14 @@ func (s *sources) releaseSource(ctx context.Context, url string, r *sourceRefs, 
 	return err
 }
 
-// sourceLeases are the buckets that one call reads, for one goroutine.
+// sourceLeases holds the bucket references of one call. It is not safe for concurrent use.
 type sourceLeases struct {
 	all     *sources
 	closeIt func(context.Context, string) error
 	done    map[string]func() error // by URL
 }
 
-// acquireSource notes that the call reads a bucket, until end.
+// acquireSource holds a reference to a bucket until releaseAll.
 func (r *sourceLeases) acquireSource(ctx context.Context, url string) error {
 	if r.done[url] != nil {
 		return nil

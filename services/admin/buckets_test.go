@@ -191,7 +191,7 @@ func TestFolderByItsWholePath(t *testing.T) {
 		},
 	} {
 		var own *rpc.Error
-		if err := call(); !errors.As(err, &own) || own.Reason != v1.Reason_INVALID_ARGUMENT || !strings.Contains(own.Text, "name the whole path") {
+		if err := call(); !errors.As(err, &own) || own.Reason != v1.Reason_INVALID_ARGUMENT || !strings.Contains(own.Text, "use an absolute path") {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

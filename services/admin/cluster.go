@@ -17,9 +17,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Cluster is what the service needs of the brokers and the policies.
+// Cluster manages brokers and policies.
 type Cluster interface {
-	// ReadState reads what is cluster-wide behind everything that was decided before the call.
+	// ReadState is a linearizable read of the root state.
 	ReadState(context.Context) (*root.State, error)
 	UpdatePolicy(context.Context, controlplane.PolicyUpdate) (root.Policy, error)
 	PreviewPolicy(context.Context, controlplane.PolicyUpdate) (now, next *root.State, err error)
@@ -29,25 +29,25 @@ type Cluster interface {
 	RaftGroups() []controlplane.RaftGroupStatus
 }
 
-// Peers is what this broker knows of the others.
+// Peers queries and controls the brokers of the cluster.
 type Peers interface {
-	// Absent is for how long nothing was seen of a broker; 0 while it is there.
+	// Absent returns how long a broker has been offline, or 0.
 	Absent(storage.BrokerID) time.Duration
-	// Version is the build of a broker, if it is there.
+	// Version returns the version of an online broker, or "".
 	Version(storage.BrokerID) string
-	// Waits is what a drain or decommission of a broker still waits for.
+	// Waits returns what the drain or decommission of a broker is waiting for.
 	Waits(root.Broker) []string
-	// Copies sums up what is short of copies.
+	// Copies summarizes the under-replicated segments.
 	Copies() *v1.Copies
-	// AllBlocked asks every broker what the ranges that it coordinates wait for. unanswered are the vnodes that nobody has answered for.
+	// AllBlocked collects the blocked ranges from all brokers. unanswered lists the metadata shards without a report.
 	AllBlocked(context.Context) (blocked map[storage.RangeID]string, unanswered []int32, err error)
-	// States asks the brokers that are there how they are; one that does not answer is missing.
+	// States returns the storage state of every broker that responds.
 	States(context.Context) map[storage.BrokerID]State
-	// ClearFailed has a broker whose storage has failed recover its folder. storage.ErrConflict: it has not failed.
+	// ClearFailed makes a broker recover from a storage failure. It returns storage.ErrConflict if there is none.
 	ClearFailed(context.Context, storage.BrokerID) error
-	// Resolve gives up what no copy of a segment holds, or says what could be: see coordinator.Resolve.
+	// Resolve inspects a segment or accepts its data loss. See repair.Service.Resolve.
 	Resolve(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (Resolution, error)
-	// Replace splits one range or merges two, by position, and returns what took their place: see coordinator.Replace.
+	// Replace splits one range or merges two. See coordinator.Coordinator.Replace.
 	Replace(ctx context.Context, ids ...storage.RangeID) ([]storage.RangeID, error)
 	// TopicName is the name of a topic, or its uid.
 	TopicName(storage.TopicUID) string
@@ -55,7 +55,7 @@ type Peers interface {
 
 var stateNames = map[string]root.BrokerState{"active": root.BrokerActive, "draining": root.BrokerDraining, "decommissioning": root.BrokerDecommissioning}
 
-// SetBrokerState drains, decommissions or takes back.
+// SetBrokerState drains, decommissions or reactivates a broker.
 func (s *Service) SetBrokerState(ctx context.Context, req *v1.SetBrokerStateRequest) (*v1.SetBrokerStateResponse, error) {
 	to, ok := stateNames[req.GetState()]
 	if !ok {
@@ -77,10 +77,10 @@ func (s *Service) SetBrokerState(ctx context.Context, req *v1.SetBrokerStateRequ
 			return &v1.SetBrokerStateResponse{Broker: s.brokerToProto(b, s.deps.Peers.States(ctx))}, nil
 		}
 	}
-	return &v1.SetBrokerStateResponse{Broker: &v1.Broker{Id: id.String()}}, nil // it had nothing left and has gone already
+	return &v1.SetBrokerStateResponse{Broker: &v1.Broker{Id: id.String()}}, nil // already removed
 }
 
-// RaiseLevel raises the cluster's level.
+// RaiseLevel raises the cluster's feature level.
 func (s *Service) RaiseLevel(ctx context.Context, req *v1.RaiseLevelRequest) (*v1.RaiseLevelResponse, error) {
 	if req.GetLevel() < 1 {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "level %d: want 1 or more", req.GetLevel())
@@ -91,7 +91,7 @@ func (s *Service) RaiseLevel(ctx context.Context, req *v1.RaiseLevelRequest) (*v
 	return &v1.RaiseLevelResponse{Level: req.GetLevel()}, nil
 }
 
-// ListBlockedRanges asks every broker.
+// ListBlockedRanges collects the blocked ranges from all brokers.
 func (s *Service) ListBlockedRanges(ctx context.Context, req *v1.ListBlockedRangesRequest) (*v1.ListBlockedRangesResponse, error) {
 	blocked, unanswered, err := s.deps.Peers.AllBlocked(ctx)
 	if err != nil {
@@ -107,7 +107,7 @@ func (s *Service) ListBlockedRanges(ctx context.Context, req *v1.ListBlockedRang
 	return out, err
 }
 
-// brokerToProto is one broker for people.
+// brokerToProto combines a broker's metadata with its live state.
 func (s *Service) brokerToProto(b root.Broker, states map[storage.BrokerID]State) *v1.Broker {
 	absent := s.deps.Peers.Absent(b.ID)
 	e := &v1.Broker{
@@ -128,19 +128,19 @@ func formatBrokerIDs(of []storage.BrokerID) (out []string) {
 	return out
 }
 
-// rootReadTimeout is how long a status waits for the brokers as the cluster has them.
+// rootReadTimeout is how long a status call waits for the root group before it uses the cache.
 const rootReadTimeout = 2 * time.Second
 
-// staleViewNote is said of the root group where no quorum of it answers.
-const staleViewNote = "a quorum of its voters: none answers this broker, which shows what it knew last"
+// staleViewNote is shown for the root group when it has no reachable quorum.
+const staleViewNote = "a quorum of its voters: this broker cannot reach one, and shows cached data"
 
-// statusEntry is a broker or a metadata group in the answer of GetClusterStatus, which pages both as one list.
+// statusEntry is a broker or a Raft group. GetClusterStatus pages both as one list.
 type statusEntry struct {
 	key string
 	add func()
 }
 
-// GetClusterStatus shows the cluster. A broker that is cut off from the others shows what it knew last, and says so: that is when somebody asks.
+// GetClusterStatus describes the cluster. A partitioned broker returns its cached view and marks it as such, because that is when operators need it most.
 func (s *Service) GetClusterStatus(ctx context.Context, req *v1.GetClusterStatusRequest) (*v1.GetClusterStatusResponse, error) {
 	st := s.deps.ControlPlane.Status()
 	call, cancel := context.WithTimeout(ctx, rootReadTimeout)
@@ -168,7 +168,7 @@ func (s *Service) GetClusterStatus(ctx context.Context, req *v1.GetClusterStatus
 		case old && m.Vnode < 0:
 			m.Waits = staleViewNote
 		case m.Leader == "" && m.Waits == "":
-			m.Waits = "a leader, for which a quorum of its voters must answer"
+			m.Waits = "a leader, which requires a quorum of its voters"
 		}
 		parts = append(parts, statusEntry{fmt.Sprintf("g%08d", m.GetVnode()+1), func() { out.Groups = append(out.Groups, m) }}) // the root's is -1
 	}

@@ -9,8 +9,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 )
 
-// selectPage cuts the page that is asked for out of a whole list, which is in the order of its keys. The token has the key of the last entry, which may be gone
-// when it comes back. Without a request the page is the list.
+// selectPage returns the requested page of a list that is sorted by key, or the whole list if p is nil. The token holds the last key, whose entry need not exist any more.
 func selectPage[T any](p *v1.PageRequest, kind string, all []T, key func(T) string, order func(a, b string) int) (of []T, next string, err error) {
 	if p == nil {
 		return all, "", nil
@@ -32,7 +31,7 @@ func selectPage[T any](p *v1.PageRequest, kind string, all []T, key func(T) stri
 	return all[:size], rpc.PageToken(kind, key(all[size-1])), nil
 }
 
-// compareNumericIDs is the order of ids of ranges and segments within a topic: <timeline>-<range>/<segment>, of which the last two are decimal.
+// compareNumericIDs orders range and segment ids of the form <timeline>-<range>/<segment> numerically.
 func compareNumericIDs(a, b string) int {
 	numbers := func(s string) []string {
 		return strings.FieldsFunc(s, func(r rune) bool { return r == '-' || r == '/' })

@@ -70,7 +70,7 @@ func parseDuration(field string, d *durationpb.Duration, faults []string) (*time
 	return &out, faults
 }
 
-// emptyBoundText is said of a bound that is there and says nothing.
+// emptyBoundText is the error text for a bound with neither field set.
 const emptyBoundText = ": want max, or off as true"
 
 func ageBound(field string, m *v1.MaxAge, faults []string) (*tiering.Limit[time.Duration], []string) {
@@ -157,7 +157,7 @@ func durationToProto(d *time.Duration) *durationpb.Duration {
 	return durationpb.New(*d)
 }
 
-// parseSettings reads settings, with every fault of their form.
+// parseSettings converts policy settings from the API, and returns all format errors.
 func parseSettings(p *v1.PolicySettings) (s root.Settings, faults []string) {
 	if p == nil {
 		return s, nil
@@ -179,7 +179,7 @@ func parseSettings(p *v1.PolicySettings) (s root.Settings, faults []string) {
 	if p.GetTieringBucket() != "" {
 		t, err := bucketurl.Parse(p.GetTieringBucket())
 		if err == nil && t.Dir != nil && !filepath.IsAbs(t.Dir.Path) {
-			err = fmt.Errorf("dir:%s: want an absolute path, of a folder that all brokers share", t.Dir.Path)
+			err = fmt.Errorf("dir:%s: want an absolute path to a directory that all brokers share", t.Dir.Path)
 		}
 		if err != nil {
 			faults = append(faults, "tiering_bucket: "+err.Error())
@@ -208,12 +208,12 @@ func policyToProto(st *root.State, p root.NamedPolicy) *v1.Policy {
 	return out
 }
 
-// describeChangedPolicy shows a policy that was just changed by a call to this broker, whose state holds the effect.
+// describeChangedPolicy returns a policy that this broker has just changed, so its cache is current.
 func (s *Service) describeChangedPolicy(name string) (*v1.Policy, error) {
 	st := s.deps.ControlPlane.CachedState()
 	p, ok := st.NamedPolicy(name)
 	if !ok {
-		return nil, fmt.Errorf("policy %s was deleted since: %w", name, storage.ErrPolicyNotFound)
+		return nil, fmt.Errorf("policy %s was deleted concurrently: %w", name, storage.ErrPolicyNotFound)
 	}
 	return policyToProto(st, p), nil
 }
@@ -256,15 +256,15 @@ func (s *Service) DescribePolicy(ctx context.Context, req *v1.DescribePolicyRequ
 	return &v1.DescribePolicyResponse{Policy: policyToProto(st, p)}, nil
 }
 
-// parsePolicyChange reads what a request changes. Every fault is told at once.
+// parsePolicyChange parses the settings that a request sets and unsets. It reports all errors together.
 func parsePolicyChange(name string, set *v1.PolicySettings, unset []string) (root.Settings, error) {
 	to, faults := parseSettings(set)
 	for _, u := range unset {
 		switch {
 		case !slices.Contains(root.SettingNames(), u):
-			faults = append(faults, fmt.Sprintf("unset: no setting is called %.40q", u))
+			faults = append(faults, fmt.Sprintf("unset: unknown setting %.40q", u))
 		case to.Sets(u):
-			faults = append(faults, u+" is set and unset at once")
+			faults = append(faults, u+" is both set and unset")
 		}
 	}
 	if len(faults) > 0 {
@@ -287,7 +287,7 @@ func (s *Service) CreatePolicy(ctx context.Context, req *v1.CreatePolicyRequest)
 	}
 	var nonce metadata.Nonce
 	if req.GetNonce() != "" {
-		nonce = nonceOf(req.GetName() + "\x00" + req.GetNonce()) // one that made another policy says nothing of this one
+		nonce = nonceOf(req.GetName() + "\x00" + req.GetNonce()) // scope the nonce to this policy
 	}
 	if _, err := s.deps.Cluster.UpdatePolicy(ctx, controlplane.PolicyUpdate{Name: req.GetName(), Create: true, Settings: set, Nonce: nonce}); err != nil {
 		return nil, err
@@ -313,7 +313,7 @@ func (s *Service) UpdatePolicy(ctx context.Context, req *v1.UpdatePolicyRequest)
 	return &v1.UpdatePolicyResponse{Policy: p}, err
 }
 
-// eachTopic calls f for every topic, by name, of whole lists only.
+// eachTopic calls f for every topic in name order. It fails if any metadata shard is unreadable.
 func (s *Service) eachTopic(ctx context.Context, f func(*metadata.Topic)) error {
 	for after, more := "", true; more; {
 		var topics []*metadata.Topic
@@ -329,7 +329,7 @@ func (s *Service) eachTopic(ctx context.Context, f func(*metadata.Topic)) error 
 	return nil
 }
 
-// DeletePolicy deletes a policy that no topic is bound to, or any but "default" by force. Where not every vnode answers, it may be in use.
+// DeletePolicy deletes an unused policy, or with force any policy but "default". If a metadata shard is unreadable, the policy counts as in use.
 func (s *Service) DeletePolicy(ctx context.Context, req *v1.DeletePolicyRequest) (*v1.DeletePolicyResponse, error) {
 	_, p, err := s.policyOf(ctx, req.GetName())
 	if err != nil {
@@ -355,7 +355,7 @@ func (s *Service) DeletePolicy(ctx context.Context, req *v1.DeletePolicyRequest)
 	return &v1.DeletePolicyResponse{}, nil
 }
 
-// PreviewPolicy compares what is to be done with topics before and after a change, by the planner that decides it.
+// PreviewPolicy runs the tiering planner before and after a change, and returns the difference per topic.
 func (s *Service) PreviewPolicy(ctx context.Context, req *v1.PreviewPolicyRequest) (*v1.PreviewPolicyResponse, error) {
 	set, err := parsePolicyChange(req.GetName(), req.GetSettings(), req.GetUnset())
 	if err != nil {
@@ -391,7 +391,7 @@ func (s *Service) PreviewPolicy(ctx context.Context, req *v1.PreviewPolicyReques
 	return out, err
 }
 
-// diffPlans is what the plan after does to a topic that the plan before does not; nil: nothing.
+// diffPlans returns the actions of after that are not in before, or nil.
 func diffPlans(t *metadata.Topic, before, after tiering.Plan) *v1.PolicyEffect {
 	type step struct {
 		kind tiering.Kind

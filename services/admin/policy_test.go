@@ -72,7 +72,7 @@ func TestFaultsOfSettingsAreToldTogether(t *testing.T) {
 	if err == nil {
 		t.Fatal("taken")
 	}
-	for _, text := range []string{"acks \"some\"", "placement", "retention_max_age: want", "retention_max_bytes: want", "local_retention_max_age: want", "ftp", "colour", "tiering_bucket is set and unset"} {
+	for _, text := range []string{"acks \"some\"", "placement", "retention_max_age: want", "retention_max_bytes: want", "local_retention_max_age: want", "ftp", "colour", "tiering_bucket is both set and unset"} {
 		if !strings.Contains(err.Error(), text) {
 			t.Errorf("nothing is said of %s: %v", text, err)
 		}

@@ -21,7 +21,7 @@ func (s *Service) SplitRange(ctx context.Context, req *v1.SplitRangeRequest) (*v
 	return &v1.SplitRangeResponse{Ranges: ranges}, err
 }
 
-// MergeRanges replaces two halves by the range that they make.
+// MergeRanges replaces two sibling ranges with their union.
 func (s *Service) MergeRanges(ctx context.Context, req *v1.MergeRangesRequest) (*v1.MergeRangesResponse, error) {
 	if len(req.GetRanges()) != 2 {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d ranges to merge: want the two halves of one", len(req.GetRanges()))
@@ -74,10 +74,10 @@ func (s *Service) replaceRanges(ctx context.Context, name string, named ...strin
 	return s.rangesOf(ctx, into), nil
 }
 
-// resizeConcurrency bounds how many ranges of a topic are split, or pairs merged, at a time.
+// resizeConcurrency limits the concurrent splits or merges of a resize.
 const resizeConcurrency = 4
 
-// resizeTopic splits and merges the ranges of a topic until it has n, all equally wide. What somebody else replaces meanwhile is looked at again.
+// resizeTopic splits and merges until a topic has n equally wide ranges. It replans after each step, so it tolerates concurrent changes.
 func (s *Service) resizeTopic(ctx context.Context, t *metadata.Topic, n int) (*v1.UpdateTopicResponse, error) {
 	out, uid := &v1.UpdateTopicResponse{}, t.UID
 	for {
@@ -95,7 +95,7 @@ func (s *Service) resizeTopic(ctx context.Context, t *metadata.Topic, n int) (*v
 				return failed[i]
 			})
 		}
-		_ = group.Wait() // each has its own
+		_ = group.Wait() // the errors are in failed
 		next, err := s.readTopic(ctx, t.Name)
 		if err == nil && next.UID != uid {
 			err = fmt.Errorf("topic %s was deleted meanwhile: %w", t.Name, storage.ErrTopicNotFound)
@@ -113,15 +113,14 @@ func (s *Service) resizeTopic(ctx context.Context, t *metadata.Topic, n int) (*v
 				out.Merges++
 			}
 		}
-		if err != nil && next.MetaVersion == t.MetaVersion { // nothing moves
-			return nil, fmt.Errorf("topic %s has %d ranges, and the same again goes on from there: %w", t.Name, len(t.Owners()), err)
+		if err != nil && next.MetaVersion == t.MetaVersion { // no progress
+			return nil, fmt.Errorf("resize of topic %s stopped at %d ranges; repeat the request to continue: %w", t.Name, len(t.Owners()), err)
 		}
 		t = next
 	}
 }
 
-// planResizeStep is the next step on the way to ranges of one depth: the pairs to merge, and when there are none left, the ranges to split. So a topic never has more ranges on
-// the way than before or after it.
+// planResizeStep returns the pairs to merge, or if there are none, the ranges to split. Merging first keeps the range count at or below the larger of its old and new values.
 func planResizeStep(owners []*metadata.Range, depth uint8) (steps [][]storage.RangeID) {
 	for i, r := range owners {
 		if i > 0 && r.Slice.Depth > depth {
@@ -141,7 +140,7 @@ func planResizeStep(owners []*metadata.Range, depth uint8) (steps [][]storage.Ra
 	return steps
 }
 
-// findRange finds a range by its id, or by its seq: that of the newest timeline, if a restore has begun another one. Nil: there is none.
+// findRange looks up a range by id, or by sequence number in the newest timeline. It returns nil if there is none.
 func findRange(t *metadata.Topic, text string) *metadata.Range {
 	if id, err := storage.ParseRangeID(text); err == nil {
 		return t.Range(id)

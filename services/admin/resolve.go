@@ -11,14 +11,14 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Resolution is what is left of a segment.
+// Resolution describes the replicas of a segment and any data loss.
 type Resolution struct {
 	Copies      []*v1.SegmentCopy
 	CanLoseFrom *storage.Offset
 	Advice      string
 }
 
-// ClearFailed has a broker recover its folder.
+// ClearFailed makes a broker recover from a storage failure.
 func (s *Service) ClearFailed(ctx context.Context, req *v1.ClearFailedRequest) (*v1.ClearFailedResponse, error) {
 	id, err := s.parseMemberID(ctx, req.GetBroker())
 	if err == nil {
@@ -46,10 +46,10 @@ func (s *Service) parseMemberID(ctx context.Context, text string) (storage.Broke
 	return id, nil
 }
 
-// ResolveSegment gives up what no copy holds, or says what could be given up.
+// ResolveSegment inspects a segment, or accepts the loss of data that no replica holds.
 func (s *Service) ResolveSegment(ctx context.Context, req *v1.ResolveSegmentRequest) (*v1.ResolveSegmentResponse, error) {
 	if req.LostFrom != nil && req.GetGiveUp() {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "lost_from is of a sealed segment, give_up of an open one: set one of them")
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "set either lost_from (for a sealed segment) or give_up (for an open one), not both")
 	}
 	t, err := s.readTopic(ctx, req.GetTopic())
 	if err != nil {
@@ -60,7 +60,7 @@ func (s *Service) ResolveSegment(ctx context.Context, req *v1.ResolveSegmentRequ
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "segment %.120q: want an id as ListSegments shows it", req.GetSegment())
 	}
 	if id.Range.Topic != t.UID || t.Segment(id) == nil {
-		return nil, fmt.Errorf("resolve segment %s: topic %s has none of this id: %w", id, t.Name, storage.ErrUnknownSegment)
+		return nil, fmt.Errorf("resolve segment %s: topic %s has no such segment: %w", id, t.Name, storage.ErrUnknownSegment)
 	}
 	var from *storage.Offset
 	if req.LostFrom != nil {
@@ -76,7 +76,7 @@ func (s *Service) ResolveSegment(ctx context.Context, req *v1.ResolveSegmentRequ
 	}
 	out := &v1.ResolveSegmentResponse{Copies: res.Copies, Advice: res.Advice}
 	if seg := t.Segment(id); seg != nil {
-		out.Segment = s.segmentOf(t, seg, nil) // one that is open has nothing to resolve
+		out.Segment = s.segmentOf(t, seg, nil) // the committed end of an open segment is not needed
 	}
 	if res.CanLoseFrom != nil {
 		n := uint64(*res.CanLoseFrom)

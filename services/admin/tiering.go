@@ -20,7 +20,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
-// Tier is the object tier as this broker sees it: see package tier.
+// Tier controls tiered storage. See package tier.
 type Tier interface {
 	Status() tier.Status
 	Paused() bool
@@ -30,7 +30,7 @@ type Tier interface {
 	Reclaim(ctx context.Context, url string) error
 }
 
-// Restore brings back what a bucket has of a cluster: see package restore.
+// Restore restores topics and policies from a bucket. See package restore.
 type Restore interface {
 	Source(ctx context.Context, url string, named storage.ClusterID) (storage.ClusterID, error)
 	// CloseSource is called when no restore reads the bucket of a URL any more.
@@ -42,7 +42,7 @@ type Restore interface {
 	Adopt(ctx context.Context, topic string, told func(restore.Adopted)) error
 }
 
-// GetTieringStatus tells what is in buckets and what should be.
+// GetTieringStatus reports the stored data, the upload backlog and the health of the buckets.
 func (s *Service) GetTieringStatus(context.Context, *v1.GetTieringStatusRequest) (*v1.GetTieringStatusResponse, error) {
 	st := s.deps.Tier.Status()
 	out := &v1.GetTieringStatusResponse{
@@ -63,9 +63,9 @@ func (s *Service) SetTieringPaused(ctx context.Context, req *v1.SetTieringPaused
 	return &v1.SetTieringPausedResponse{}, nil
 }
 
-// MoveBucket records that a bucket lies elsewhere now.
+// MoveBucket records the new location of a bucket.
 func (s *Service) MoveBucket(ctx context.Context, req *v1.MoveBucketRequest) (*v1.MoveBucketResponse, error) {
-	if _, err := bucketurl.Parse(req.GetFrom()); err != nil { // as it is on record
+	if _, err := bucketurl.Parse(req.GetFrom()); err != nil { // any URL that the metadata may hold
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "from: %v", err)
 	}
 	if err := validateBucketURL(req.GetTo()); err != nil {
@@ -81,7 +81,7 @@ func (s *Service) MoveBucket(ctx context.Context, req *v1.MoveBucketRequest) (*v
 	return &v1.MoveBucketResponse{Segments: uint64(did.Segments), Bytes: did.Bytes, Missing: objectSum(did.Missing), Moved: did.Done}, nil
 }
 
-// ReclaimBucket takes a bucket back that was given up to another copy of this cluster.
+// ReclaimBucket takes a bucket back from a clone of this cluster.
 func (s *Service) ReclaimBucket(ctx context.Context, req *v1.ReclaimBucketRequest) (*v1.ReclaimBucketResponse, error) {
 	if _, err := bucketurl.Parse(req.GetUrl()); req.GetUrl() != "" && err != nil {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "url: %v", err)
@@ -92,7 +92,7 @@ func (s *Service) ReclaimBucket(ctx context.Context, req *v1.ReclaimBucketReques
 	return &v1.ReclaimBucketResponse{}, nil
 }
 
-// FlushTopic brings everything that was acknowledged into the bucket.
+// FlushTopic uploads all acknowledged records of a topic.
 func (s *Service) FlushTopic(ctx context.Context, req *v1.FlushTopicRequest) (*v1.FlushTopicResponse, error) {
 	if err := validName(req.GetTopic()); err != nil {
 		return nil, err
@@ -107,7 +107,7 @@ func (s *Service) FlushTopic(ctx context.Context, req *v1.FlushTopicRequest) (*v
 	return &v1.FlushTopicResponse{}, nil
 }
 
-// SweepBuckets deletes what recorded facts condemn.
+// SweepBuckets deletes the objects that the metadata marks for deletion.
 func (s *Service) SweepBuckets(ctx context.Context, req *v1.SweepBucketsRequest) (*v1.SweepBucketsResponse, error) {
 	swept, err := s.deps.Sweep(ctx, req.GetDryRun())
 	if err != nil && !slices.ContainsFunc(swept, func(b sweep.Swept) bool { return b.Fault == "" }) {
@@ -129,14 +129,14 @@ func objectSum(s sweep.Sum) *v1.ObjectSum {
 	return out
 }
 
-// source is what a restore reads: a bucket that nothing is written to, and a cluster in it.
+// source is a read-only bucket and the cluster in it to restore from.
 type source struct {
 	url     string
 	cluster storage.ClusterID
 	reads   *sourceLeases
 }
 
-// withRestoreSource finds the source that a request names, and closes it after read, with all other buckets that were opened for it.
+// withRestoreSource opens the source of a request, calls read, and then releases all buckets opened for it.
 func (s *Service) withRestoreSource(ctx context.Context, from, cluster string, read func(source) error) (err error) {
 	var of source
 	if err := validateBucketURL(from); err != nil {
@@ -168,7 +168,7 @@ func (s *Service) withRestoreSource(ctx context.Context, from, cluster string, r
 	return read(of)
 }
 
-// PlanRestore tells what a bucket can bring back.
+// PlanRestore lists what can be restored from a bucket.
 func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (*v1.PlanRestoreResponse, error) {
 	out := &v1.PlanRestoreResponse{}
 	want := restore.Options{Topic: req.GetTopic(), WithoutPolicies: req.GetWithoutPolicies(), WithoutUnreachable: req.GetWithoutUnreachable(), Allow: s.deps.Buckets.Allow}
@@ -221,7 +221,7 @@ func restorableToProto(r restore.Restorable) *v1.RestorableTopic {
 	return out
 }
 
-// RestorePolicies brings policies back.
+// RestorePolicies restores the policies from a bucket.
 func (s *Service) RestorePolicies(ctx context.Context, req *v1.RestorePoliciesRequest) (*v1.RestorePoliciesResponse, error) {
 	out := &v1.RestorePoliciesResponse{}
 	return out, s.withRestoreSource(ctx, req.GetFrom(), req.GetCluster(), func(from source) error {
@@ -240,7 +240,7 @@ func (s *Service) RestorePolicies(ctx context.Context, req *v1.RestorePoliciesRe
 	})
 }
 
-// allowPolicies refuses policies that name a bucket which their caller could not name.
+// allowPolicies rejects policies that refer to a bucket outside the allowlist.
 func (s *Service) allowPolicies(ctx context.Context, from source) error {
 	if len(s.deps.Buckets) == 0 {
 		return nil
@@ -257,7 +257,7 @@ func (s *Service) allowPolicies(ctx context.Context, from source) error {
 	return nil
 }
 
-// RestoreTopic brings one topic back.
+// RestoreTopic restores one topic from a bucket.
 func (s *Service) RestoreTopic(ctx context.Context, req *v1.RestoreTopicRequest) (*v1.RestoreTopicResponse, error) {
 	if req.GetAs() != "" {
 		if err := validName(req.GetAs()); err != nil {
@@ -280,7 +280,7 @@ func (s *Service) RestoreTopic(ctx context.Context, req *v1.RestoreTopicRequest)
 	})
 }
 
-// AdoptTopic copies what a restored topic still has at its source.
+// AdoptTopic copies the objects of a restored topic from their source into this cluster's bucket.
 func (s *Service) AdoptTopic(ctx context.Context, req *v1.AdoptTopicRequest) (*v1.AdoptTopicResponse, error) {
 	if err := validName(req.GetTopic()); err != nil {
 		return nil, err

@@ -86,7 +86,7 @@ func (cv *ClusterView) Replace(ctx context.Context, ids ...storage.RangeID) ([]s
 // Blocked implements Local.
 func (cv *ClusterView) Blocked(id storage.RangeID) string { return cv.deps.Coordinator.Blocked(id) }
 
-// committedTimeout bounds how long somebody who looks at ranges waits for primaries, and committedConcurrency how many are asked at a time.
+// Limits for querying the primaries of open segments.
 const (
 	committedTimeout     = time.Second
 	committedConcurrency = 32
@@ -121,7 +121,7 @@ func (cv *ClusterView) TopicName(uid storage.TopicUID) string {
 	return uid.String()
 }
 
-// Copies is what is short of copies, over all topics.
+// Copies summarizes the under-replicated segments of all topics.
 func (cv *ClusterView) Copies() *v1.Copies {
 	s := cv.deps.Repair.CountUnderReplicated(false)
 	return &v1.Copies{
@@ -129,15 +129,14 @@ func (cv *ClusterView) Copies() *v1.Copies {
 	}
 }
 
-// AllBlocked asks every broker that is there. What nobody answers for is told: a group without a quorum has no coordinator, and that one knows of no
-// blocked range must not look as if there were none.
+// AllBlocked collects the blocked ranges from all online brokers. It also returns the shards without a report, so that a shard without a quorum does not appear healthy.
 func (cv *ClusterView) AllBlocked(ctx context.Context) (blocked map[storage.RangeID]string, unanswered []int32, err error) {
 	ctx, cancel := context.WithTimeout(ctx, blockedTimeout)
 	defer cancel()
 	before := cv.vnodeLeaders()
 	blocked = cv.deps.Coordinator.AllBlocked()
 	answered := map[storage.BrokerID]bool{cv.deps.Self: true}
-	var mu sync.Mutex // of the two above
+	var mu sync.Mutex // guards blocked and answered
 	// Concurrently, because one silent broker uses up the whole timeout.
 	var led map[uint32]bool
 	var quorums sync.WaitGroup
@@ -145,7 +144,7 @@ func (cv *ClusterView) AllBlocked(ctx context.Context) (blocked map[storage.Rang
 	cv.callLivePeers(func(id storage.BrokerID, c *connect.Client) {
 		part, err := fetchBlocked(ctx, c)
 		if err != nil {
-			cv.deps.Logger.DebugContext(ctx, "a broker does not say which ranges are blocked", "broker", id.String(), "error", err)
+			cv.deps.Logger.DebugContext(ctx, "failed to fetch blocked ranges", "broker", id.String(), "error", err)
 			return
 		}
 		mu.Lock()
@@ -157,7 +156,7 @@ func (cv *ClusterView) AllBlocked(ctx context.Context) (blocked map[storage.Rang
 	return blocked, listUnreportedShards(cv.deps.ControlPlane.Vnodes(), led, before, cv.vnodeLeaders(), answered), nil
 }
 
-// listUnreportedShards are the vnodes that nobody has answered for: without a quorum, or with a leader that was not asked, or was another before.
+// listUnreportedShards returns the shards that have no quorum, or whose leader changed or did not respond.
 func listUnreportedShards(vnodes []uint32, led map[uint32]bool, before, after map[uint32]storage.BrokerID, answered map[storage.BrokerID]bool) (out []int32) {
 	for _, v := range vnodes {
 		leader := before[v]
@@ -184,7 +183,7 @@ func fetchBlocked(ctx context.Context, c *connect.Client) (map[storage.RangeID]s
 	return out, nil
 }
 
-// callLivePeers calls f for every other broker that is there, all at once, and returns when all calls have.
+// callLivePeers calls f concurrently for every other online broker, and waits for all calls.
 func (cv *ClusterView) callLivePeers(f func(storage.BrokerID, *connect.Client)) {
 	var group sync.WaitGroup
 	defer group.Wait()
@@ -195,7 +194,7 @@ func (cv *ClusterView) callLivePeers(f func(storage.BrokerID, *connect.Client)) 
 	}
 }
 
-// vnodeLeaders is who leads each vnode, as far as it is known here.
+// vnodeLeaders returns the last known leader of each metadata shard.
 func (cv *ClusterView) vnodeLeaders() map[uint32]storage.BrokerID {
 	out := map[uint32]storage.BrokerID{}
 	for _, g := range cv.deps.ControlPlane.RaftGroups() {
@@ -206,7 +205,7 @@ func (cv *ClusterView) vnodeLeaders() map[uint32]storage.BrokerID {
 	return out
 }
 
-// probeShardQuorums are the vnodes that a quorum of their brokers answers for now.
+// probeShardQuorums returns the shards on which a linearizable read succeeds.
 func (cv *ClusterView) probeShardQuorums(ctx context.Context) map[uint32]bool {
 	var mu sync.Mutex
 	var group sync.WaitGroup
@@ -224,10 +223,10 @@ func (cv *ClusterView) probeShardQuorums(ctx context.Context) map[uint32]bool {
 	return out
 }
 
-// stateTimeout bounds the question to each broker how it is.
+// stateTimeout bounds the query for the brokers' storage states.
 const stateTimeout = time.Second
 
-// States asks the other brokers that are there how they are.
+// States returns the storage state of every broker that responds.
 func (cv *ClusterView) States(ctx context.Context) map[storage.BrokerID]State {
 	ctx, cancel := context.WithTimeout(ctx, stateTimeout)
 	defer cancel()
@@ -245,7 +244,7 @@ func (cv *ClusterView) States(ctx context.Context) map[storage.BrokerID]State {
 	return out
 }
 
-// ClearFailed has a broker recover its folder, this one too.
+// ClearFailed makes a broker, local or remote, recover from a storage failure.
 func (cv *ClusterView) ClearFailed(ctx context.Context, id storage.BrokerID) error {
 	if id == cv.deps.Self {
 		return cv.deps.ClearFailed(ctx)
@@ -260,7 +259,7 @@ func (cv *ClusterView) ClearFailed(ctx context.Context, id storage.BrokerID) err
 	return nil
 }
 
-// Resolve is coordinator.Resolve in the words of the API.
+// Resolve calls repair.Service.Resolve and converts the result for the API.
 func (cv *ClusterView) Resolve(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (Resolution, error) {
 	res, err := cv.deps.Repair.Resolve(ctx, id, lostFrom, giveUp)
 	if err != nil {

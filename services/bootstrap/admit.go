@@ -55,7 +55,7 @@ func (a admitter) Admit(ctx context.Context, n discovery.Applicant) (discovery.A
 	return out, nil
 }
 
-// rejectClone refuses a broker whose id answers at the address that is registered for it, if that is another one: its folder is a copy of one that is in use.
+// rejectClone rejects a broker whose id still responds at a different registered address, which means that its data directory is a clone.
 func (a admitter) rejectClone(ctx context.Context, n discovery.Applicant) error {
 	known, _ := a.registry.CachedState().Broker(n.Broker)
 	at := known.Addresses["rpc"]
@@ -64,7 +64,7 @@ func (a admitter) rejectClone(ctx context.Context, n discovery.Applicant) error 
 	}
 	res, err := intrav1connect.NewClusterServiceClient(a.peers.At(at)).Hello(ctx, &intrav1.HelloRequest{Broker: uint64(a.self)})
 	if err == nil && storage.BrokerID(res.GetBroker()) == n.Broker {
-		return fmt.Errorf("clone_or_rollback: broker %s runs at %s: the folder at %s is a copy: %w", n.Broker, at, n.RPC, storage.ErrDataDirRefused)
+		return fmt.Errorf("clone_or_rollback: broker %s is running at %s, so the data directory at %s is a clone: %w", n.Broker, at, n.RPC, storage.ErrDataDirRefused)
 	}
 	return nil
 }

@@ -75,7 +75,7 @@ func IsMember(dir *datadir.Dir) bool { return !marker{dir}.Cluster().IsZero() }
 // BootstrapOrJoin blocks until the broker durably belongs to a cluster: that of its data directory, a new one, or one that it joins.
 func (n *Node) BootstrapOrJoin(ctx context.Context) (discovery.Outcome, error) {
 	if n.AwaitsInit() {
-		n.deps.Logger.WarnContext(ctx, "this broker belongs to no cluster: it waits for the command, as bootstrap, bootstrap_expect and join are all unset", "command", n.formatInitCommand("", false))
+		n.deps.Logger.WarnContext(ctx, "this broker belongs to no cluster: waiting for cluster init, because bootstrap, bootstrap_expect and join are unset", "command", n.formatInitCommand("", false))
 	}
 	out, err := n.Discovery.Discover(ctx)
 	if err != nil {
@@ -89,20 +89,20 @@ func (n *Node) BootstrapOrJoin(ctx context.Context) (discovery.Outcome, error) {
 func (n *Node) DescribeProgress() string {
 	switch why := n.Discovery.Waits(); {
 	case n.AwaitsInit():
-		return "this broker belongs to no cluster: have it found one with `" + n.formatInitCommand("", false) + "`"
+		return "this broker belongs to no cluster: bootstrap one with `" + n.formatInitCommand("", false) + "`"
 	case why == "":
-		return "this broker looks for its cluster"
+		return "this broker is looking for its cluster"
 	default:
 		return "this broker belongs to no cluster yet: " + why
 	}
 }
 
-// AwaitsInit reports whether this broker comes to a cluster only by a command.
+// AwaitsInit reports whether this broker can get a cluster only through `cluster init`.
 func (n *Node) AwaitsInit() bool {
 	return !n.cfg.Alone && n.cfg.Expect == 0 && len(n.cfg.Seeds) == 0 && n.marker.Cluster().IsZero()
 }
 
-// formatInitCommand is the command that has the broker at an RPC address found a cluster, as it can be pasted where this one runs. No address: this broker.
+// formatInitCommand returns a `cluster init` command line that works on this machine. An empty address means this broker.
 func (n *Node) formatInitCommand(address string, ignoreUnreachable bool) string {
 	words := []string{"malachi", "cluster", "init"}
 	if n.cfg.MutualTLS != nil {

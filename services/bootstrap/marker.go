@@ -9,7 +9,7 @@ import (
 	"github.com/malachilog/malachi/storage/datadir"
 )
 
-// ParseClusterID parses the cluster id of a marker. A malformed id is storage.ErrFolderRefused.
+// ParseClusterID parses the cluster id of a marker. A malformed id is storage.ErrDataDirRefused.
 func ParseClusterID(text string) (id storage.ClusterID, err error) {
 	raw, err := hex.DecodeString(text)
 	if err != nil || len(raw) != len(id) {
@@ -19,10 +19,10 @@ func ParseClusterID(text string) (id storage.ClusterID, err error) {
 	return id, nil
 }
 
-// marker shows the data directory's marker to the founding.
+// marker implements discovery.Marker on the data directory.
 type marker struct{ dir *datadir.Dir }
 
-// Cluster is what is durable.
+// Cluster returns the durable cluster id, or zero.
 func (m marker) Cluster() storage.ClusterID {
 	id, err := ParseClusterID(m.dir.Marker().Cluster)
 	if err != nil {
@@ -31,7 +31,7 @@ func (m marker) Cluster() storage.ClusterID {
 	return id
 }
 
-// Found draws an id and makes it durable.
+// Bootstrap generates a cluster id and makes it durable.
 func (m marker) Bootstrap() (storage.ClusterID, error) {
 	var id storage.ClusterID
 	if _, err := rand.Read(id[:]); err != nil {

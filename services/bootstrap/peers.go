@@ -30,7 +30,7 @@ type RaftGroupServer struct {
 	Replicas RaftReplicas
 }
 
-// Replica answers for this broker's replica.
+// Replica confirms that this broker's replica of a Raft group is running and current.
 func (s RaftGroupServer) Replica(ctx context.Context, req *intrav1.ReplicaRequest) (*intrav1.ReplicaResponse, error) {
 	boot, err := s.Replicas.Replica(ctx, req.GetGroup(), req.GetNumber())
 	if err != nil {
@@ -39,7 +39,7 @@ func (s RaftGroupServer) Replica(ctx context.Context, req *intrav1.ReplicaReques
 	return &intrav1.ReplicaResponse{Broker: uint64(s.Self), Boot: uint64(boot)}, nil
 }
 
-// Numbers answers a broker that asks for itself.
+// Numbers returns the caller's replica numbers.
 func (s RaftGroupServer) Numbers(ctx context.Context, req *intrav1.NumbersRequest) (*intrav1.NumbersResponse, error) {
 	told, err := s.Replicas.Numbers(ctx, storage.BrokerID(req.GetBroker()))
 	if err != nil {
@@ -48,8 +48,7 @@ func (s RaftGroupServer) Numbers(ctx context.Context, req *intrav1.NumbersReques
 	return &intrav1.NumbersResponse{Removed: told.Removed, Numbers: told.Numbers}, nil
 }
 
-// ProbeRaftReplica asks a broker for its replica of a group. Whoever else answers at its address, such as a broker with a new disk, is not it. A build that
-// does not know the question says at least who it is; its boot is 0 then.
+// ProbeRaftReplica checks a broker's replica of a Raft group and returns the broker's boot. It fails if a different broker responds at the address. For an older version it checks only the identity, and returns 0.
 func (n *Node) ProbeRaftReplica(ctx context.Context, id storage.BrokerID, group uint64, number uint32) (storage.Boot, error) {
 	c, err := n.deps.Peers.Client(id)
 	if err != nil {
@@ -62,22 +61,21 @@ func (n *Node) ProbeRaftReplica(ctx context.Context, id storage.BrokerID, group 
 	case err != nil:
 		return 0, rpc.PeerCallError(ctx, id, err)
 	case storage.BrokerID(res.GetBroker()) != id || res.GetBoot() == 0:
-		return 0, fmt.Errorf("broker %s answers at the address of broker %s: %w", storage.BrokerID(res.GetBroker()), id, storage.ErrUnavailable)
+		return 0, fmt.Errorf("broker %s responds at the address of broker %s: %w", storage.BrokerID(res.GetBroker()), id, storage.ErrUnavailable)
 	}
 	return storage.Boot(res.GetBoot()), nil
 }
 
-// isUnimplemented reports whether a broker runs a build that does not know a call.
+// isUnimplemented reports whether the peer does not support an RPC.
 func isUnimplemented(err error) bool {
 	ce, ok := errors.AsType[*connect.Error](err)
 	return ok && ce.Code() == connect.CodeUnimplemented
 }
 
-// peerTimeout bounds a question to another broker; one that does not answer must not hold up who asks.
+// peerTimeout keeps an unresponsive peer from blocking the caller.
 const peerTimeout = time.Second
 
-// callAllPeers calls f for every address at which a broker of the cluster may be found, all at once: those of the configuration, and those of all brokers that
-// this one ever heard of. It returns when all calls have.
+// callAllPeers calls f concurrently for every configured or previously seen peer address, and waits for all calls.
 func (n *Node) callAllPeers(ctx context.Context, patience time.Duration, f func(ctx context.Context, at string, c *connect.Client)) {
 	self := n.cfg.RPC
 	addresses := slices.Concat(n.cfg.Seeds, n.cfg.List, n.deps.KnownPeers())
@@ -93,7 +91,7 @@ func (n *Node) callAllPeers(ctx context.Context, patience time.Duration, f func(
 	}
 }
 
-// identifyPeer is what a broker of this cluster says of itself; nil: another one listens there, or none.
+// identifyPeer returns the peer's identity, or nil if it is unreachable or in another cluster.
 func (n *Node) identifyPeer(ctx context.Context, c *connect.Client) *intrav1.HelloResponse {
 	cluster := n.marker.Cluster()
 	hello, err := intrav1connect.NewClusterServiceClient(c).Hello(ctx, &intrav1.HelloRequest{Broker: uint64(n.cfg.Self)})
@@ -103,9 +101,9 @@ func (n *Node) identifyPeer(ctx context.Context, c *connect.Client) *intrav1.Hel
 	return hello
 }
 
-// FetchReplicaNumbers asks all other brokers under which numbers this one takes part in the metadata's groups. The highest count: a number never falls.
+// FetchReplicaNumbers asks all peers for this broker's replica number in each Raft group. Numbers never decrease, so the highest wins.
 func (n *Node) FetchReplicaNumbers(ctx context.Context) (reconciler.Assignment, error) {
-	var mu sync.Mutex // of what follows
+	var mu sync.Mutex // guards the next two variables
 	told, answers := reconciler.Assignment{Numbers: map[uint64]uint32{}}, 0
 	n.callAllPeers(ctx, peerTimeout, func(ctx context.Context, _ string, c *connect.Client) {
 		if h := n.identifyPeer(ctx, c); h == nil || storage.BrokerID(h.GetBroker()) == n.cfg.Self {
@@ -124,12 +122,12 @@ func (n *Node) FetchReplicaNumbers(ctx context.Context) (reconciler.Assignment, 
 		}
 	})
 	if answers == 0 {
-		return told, fmt.Errorf("no other broker tells: %w", storage.ErrUnavailable)
+		return told, fmt.Errorf("no other broker responded: %w", storage.ErrUnavailable)
 	}
 	return told, nil
 }
 
-// ProbeBroker asks a broker directly whether it runs. Whoever else answers at its address, such as a broker with a new disk, is not it.
+// ProbeBroker checks by RPC that a broker is running. It fails if a different broker, such as one with a new disk, responds at the address.
 func (n *Node) ProbeBroker(ctx context.Context, id storage.BrokerID) error {
 	c, err := n.deps.Peers.Client(id)
 	if err != nil {
@@ -141,7 +139,7 @@ func (n *Node) ProbeBroker(ctx context.Context, id storage.BrokerID) error {
 	}
 	cluster := n.marker.Cluster()
 	if who := storage.BrokerID(res.GetBroker()); who != id || !bytes.Equal(res.GetClusterId(), cluster[:]) {
-		return fmt.Errorf("broker %s answers at the address of broker %s: %w", who, id, storage.ErrUnavailable)
+		return fmt.Errorf("broker %s responds at the address of broker %s: %w", who, id, storage.ErrUnavailable)
 	}
 	return nil
 }

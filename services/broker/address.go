@@ -8,8 +8,7 @@ import (
 	"strings"
 )
 
-// normalizeAddresses are addresses as a broker tells its own: without the spaces, empty places and capitals that people type, and with IP addresses in their
-// shortest form.
+// normalizeAddresses converts addresses to the form that brokers advertise: trimmed, lowercase and with canonical IP addresses. It drops empty entries.
 func normalizeAddresses(addresses []string) (out []string) {
 	for _, a := range addresses {
 		a = strings.ToLower(strings.TrimSpace(a))
@@ -23,7 +22,7 @@ func normalizeAddresses(addresses []string) (out []string) {
 	return out
 }
 
-// removeDuplicates leaves out what stands there before.
+// removeDuplicates keeps the first occurrence of each string.
 func removeDuplicates(in []string) (out []string) {
 	for _, a := range in {
 		if !slices.Contains(out, a) {
@@ -33,20 +32,20 @@ func removeDuplicates(in []string) (out []string) {
 	return out
 }
 
-// isAddress reports whether a is host:port, of a port that can be called.
+// isAddress reports whether a is host:port with a non-zero port.
 func isAddress(a string) bool {
 	host, port, err := net.SplitHostPort(a)
 	n, perr := strconv.ParseUint(port, 10, 16)
 	return err == nil && perr == nil && n > 0 && isHost(host)
 }
 
-// isHost reports whether h can be the name or the IP address of a host. Names with _ are common where containers have them.
+// isHost reports whether h can be a host name or IP address. It allows underscores, which container names often have.
 func isHost(h string) bool {
 	_, err := netip.ParseAddr(h)
 	return err == nil || h != "" && !strings.ContainsAny(h, ":/@?#[]\"',;= \t")
 }
 
-// suggestAddress is the address that somebody means who has written a URL, or has left out the port or the host.
+// suggestAddress guesses the intended host:port from a URL, a bare host or a bare port.
 func suggestAddress(s, port string) (host, address string) {
 	if _, rest, ok := strings.Cut(s, "://"); ok {
 		s = rest

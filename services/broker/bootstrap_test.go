@@ -54,7 +54,7 @@ func foundBeside(t *testing.T, url string) (cluster, said string) {
 // TestFoundsBesideNothing: a folder that is not there yet, or empty, holds no cluster, and that is no fault.
 func TestFoundsBesideNothing(t *testing.T) {
 	for _, folder := range []string{t.TempDir(), filepath.Join(t.TempDir(), "not", "there")} {
-		if _, said := foundBeside(t, "dir:"+folder); !strings.Contains(said, "founding a cluster") || strings.Contains(said, "level=WARN msg=\"the bucket") {
+		if _, said := foundBeside(t, "dir:"+folder); !strings.Contains(said, "bootstrapping a cluster") || strings.Contains(said, "level=WARN msg=\"the bucket") {
 			t.Errorf("%s", said)
 		}
 	}
@@ -92,7 +92,7 @@ func TestFoundsBesideWhatIsLost(t *testing.T) {
 			if want := "malachi restore --from '" + url + "' --cluster " + lost.String(); !strings.Contains(said, want) {
 				t.Errorf("the log lacks %q:\n%s", want, said)
 			}
-			if !strings.HasSuffix(cluster, ", which it has founded") {
+			if !strings.HasSuffix(cluster, ", which it bootstrapped") {
 				t.Errorf("its cluster is %s", cluster)
 			}
 		})

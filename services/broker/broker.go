@@ -1,8 +1,6 @@
-// Package broker is the composition root of a node: it opens the data directory, recovers the store, joins the control plane, and serves the
-// public services and the operations port.
+// Package broker wires the services of one broker together. It opens the data directory, recovers the store, joins the control plane and serves the listeners.
 //
-// Open does I/O and starts nothing that serves. Run owns every goroutine, drains when its context ends, and returns after the last has left.
-// After a crash at any point Open finds its way: what is durable is in the data directory and in the Raft folder.
+// Open completes startup but accepts no client requests. Run owns the service goroutines, shuts down gracefully when its context ends, and returns after they have. All durable state is in the data directory and the Raft directory, from which Open recovers after a crash at any point.
 package broker
 
 import (
@@ -55,7 +53,7 @@ type Broker struct {
 	log  *slog.Logger
 	self storage.BrokerID
 	boot storage.Boot
-	// start is drawn for this start of the process: what tells a folder from its copy.
+	// start is a random nonce for this start. It distinguishes a data directory from its clone.
 	start metadata.Nonce
 
 	fs           *vfs.OS
@@ -71,10 +69,10 @@ type Broker struct {
 	ops          *ops.Server
 	tier         *tier.Service
 	node         *bootstrap.Node
-	joined       discovery.Outcome // how this start came to its cluster
+	joined       discovery.Outcome // how this start found its cluster
 	members      *membership.Membership
-	presence     *membership.Presence // who is there, for whatever decides by it
-	meta         membership.Meta      // what this broker tells of itself
+	presence     *membership.Presence // the single source for which brokers are online
+	meta         membership.Meta      // what this broker gossips about itself
 	health       *monitor
 	services     rpc.Services
 	groups       *groups.Service
@@ -82,7 +80,7 @@ type Broker struct {
 	net          network
 	frontend     frontend
 
-	// What must run before Run does: the port for other brokers, and the gossip.
+	// Goroutines that start before Run: the listeners and gossip.
 	background     *errgroup.Group
 	backgroundCtx  context.Context
 	stopBackground context.CancelFunc
@@ -96,7 +94,7 @@ type Broker struct {
 	raftFull    atomic.Bool // the disk of the Raft log is full
 }
 
-// Open recovers the node and leaves it ready to Run. Errors: storage.ErrFolderRefused and storage.ErrNewerFormat (exit 78), storage.ErrInvalid
+// Open recovers the node and leaves it ready to Run. Errors: storage.ErrDataDirRefused and storage.ErrNewerFormat (exit 78), storage.ErrInvalid
 // (configuration), ErrPortInUse.
 func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Broker, error) {
 	if err := cfg.Validate(); err != nil {
@@ -105,7 +103,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Broker, error) {
 	return retryOnPortConflict(cfg, func() (*Broker, error) { return open(ctx, cfg, log) })
 }
 
-// retryOnPortConflict calls open again if it has met a port in use, and may choose another one.
+// retryOnPortConflict repeats open if an automatically chosen port was taken.
 func retryOnPortConflict(cfg Config, open func() (*Broker, error)) (*Broker, error) {
 	for try := 1; ; try++ {
 		b, err := open()
@@ -115,7 +113,7 @@ func retryOnPortConflict(cfg Config, open func() (*Broker, error)) (*Broker, err
 	}
 }
 
-// openTries is how often a start looks for free ports of its own choice: somebody else may take one before the library that it is for listens there.
+// openTries limits those attempts. Another process can take a free port before the Raft or gossip library binds it.
 const openTries = 3
 
 func open(ctx context.Context, cfg Config, log *slog.Logger) (_ *Broker, err error) {
@@ -129,7 +127,7 @@ func open(ctx context.Context, cfg Config, log *slog.Logger) (_ *Broker, err err
 	b.background, b.backgroundCtx = errgroup.WithContext(context.Background())
 	b.backgroundCtx, b.stopBackground = context.WithCancel(b.backgroundCtx)
 	b.net.cfg = b.cfg
-	if err := b.net.open(b.transportDeps()); err != nil { // first: a port in use must not cost a boot
+	if err := b.net.open(b.transportDeps()); err != nil { // first, so that a port conflict does not increment the boot counter
 		return nil, err
 	}
 	if b.telemetry, err = telemetry.New(telemetry.Config{Version: b.cfg.Version, Instance: b.net.advertisedAddress(b.OpsAddr()), Log: lines}, b.log); err != nil {
@@ -140,9 +138,9 @@ func open(ctx context.Context, cfg Config, log *slog.Logger) (_ *Broker, err err
 	if err := b.telemetry.ObserveReady(func() bool { return b.ops.ReadyForReads() == nil }); err != nil {
 		return nil, err
 	}
-	b.setStartupStep("the data folder is being recovered")
+	b.setStartupStep("recovering the data directory")
 	if err := b.openDataDir(); err != nil {
-		return nil, fmt.Errorf("data folder %s: %w", b.cfg.Data, b.explainDiskFull(err))
+		return nil, fmt.Errorf("data directory %s: %w", b.cfg.Data, b.explainDiskFull(err))
 	}
 	for _, step := range []func(context.Context) error{b.bootstrapOrJoin, b.openControlPlane, b.wireServices} {
 		if err := step(ctx); err != nil {
@@ -155,20 +153,20 @@ func open(ctx context.Context, cfg Config, log *slog.Logger) (_ *Broker, err err
 	return b, nil
 }
 
-// explainDiskFull says of a start that a full disk has ended what to do.
+// explainDiskFull adds advice to a startup error that a full disk caused.
 func (b *Broker) explainDiskFull(err error) error {
 	if !errors.Is(err, vfs.ErrNoSpace) && !errors.Is(err, syscall.ENOSPC) {
 		return err
 	}
 	if b.dir == nil || !b.dir.Marker().Journal {
-		return fmt.Errorf("%w: not even a first start fits on it: %s; make room and start again (%w)", storage.ErrDiskFull, b.cfg.describeInitialSpace(), err)
+		return fmt.Errorf("%w: not enough space for the first start: %s; free some space and restart (%w)", storage.ErrDiskFull, b.cfg.describeInitialSpace(), err)
 	}
-	return fmt.Errorf("%w: not even a start fits on it: free or add some 16 MiB and start again; nothing is lost (%w)", storage.ErrDiskFull, err)
+	return fmt.Errorf("%w: not enough space to start: free about 16 MiB and restart; no data is lost (%w)", storage.ErrDiskFull, err)
 }
 
-// openDataDir locks the data directory, recovers the store and raises the boot.
+// openDataDir locks the data directory, recovers the store and increments the boot counter.
 func (b *Broker) openDataDir() (err error) {
-	if err := os.MkdirAll(b.cfg.Data, 0o750); err != nil { // not a folder, or not ours to write
+	if err := os.MkdirAll(b.cfg.Data, 0o750); err != nil { // not a directory, or not writable
 		return fmt.Errorf("%w: %w", storage.ErrDataDirRefused, err)
 	}
 	if b.fs, err = vfs.NewOS(b.cfg.Data); err != nil {
@@ -202,13 +200,13 @@ func (b *Broker) openDataDir() (err error) {
 	m, err = b.dir.Update(func(m *datadir.Marker) {
 		m.Boot++
 		m.Journal = true
-		m.StorageFailed = "" // the recovery checkpoint is done: what is there was written again and synced
+		m.StorageFailed = "" // the recovery checkpoint has rewritten and fsynced the data
 	})
 	b.boot = m.Boot
 	return err
 }
 
-// saveJournalProof notes what the journal held before this start wrote anything. After a start that was not registered it can only fall.
+// saveJournalProof saves the journal's last commit group before this start writes anything, for rollback detection. After an unregistered start, the value can only decrease.
 func (b *Broker) saveJournalProof(last uint64) error {
 	_, err := b.dir.Update(func(m *datadir.Marker) {
 		if m.Registered {
@@ -226,14 +224,13 @@ func (b *Broker) saveStorageFailure(cause error) {
 	}
 }
 
-// ErrRestart: the broker has ended so that it is opened again in the same process, on the same folder and addresses. It was told to recover a
-// folder whose storage had failed, or was away for so long that it must join anew.
-var ErrRestart = errors.New("the broker starts again")
+// ErrRestart means that the caller should open the broker again, with the same data directory and addresses. That recovers failed storage, or rejoins after a long outage.
+var ErrRestart = errors.New("the broker is restarting")
 
 // requestRestart makes Run end with ErrRestart.
 func (b *Broker) requestRestart() { b.restartOnce.Do(func() { close(b.restart) }) }
 
-// wireServices wires the parts together.
+// wireServices creates the services and connects them.
 func (b *Broker) wireServices(context.Context) error {
 	b.tier = b.newTier()
 	b.replicas = replica.New(replica.Config{Self: b.self, Boot: b.boot, ProducerExpiry: b.cfg.ProducerExpiry}, replica.Deps{
@@ -299,7 +296,7 @@ func (b *Broker) wireServices(context.Context) error {
 	})
 }
 
-// apiURLOf is the base URL of a broker's API, or nothing if it is not known.
+// apiURLOf returns the base URL of a broker's API, or "" if it is unknown.
 func (b *Broker) apiURLOf(id storage.BrokerID) string {
 	rec, ok := b.cp.CachedState().Broker(id)
 	if !ok || rec.Addresses["api"] == "" {
@@ -308,7 +305,7 @@ func (b *Broker) apiURLOf(id storage.BrokerID) string {
 	return b.net.scheme() + "://" + rec.Addresses["api"]
 }
 
-// listAPIURLs are the base URLs of all brokers' APIs. Those of brokers that seem to be away come last.
+// listAPIURLs returns the API URLs of all brokers, with impaired brokers last.
 func (b *Broker) listAPIURLs() []string {
 	var there, away []string
 	for _, r := range b.cp.CachedState().Brokers {
@@ -323,7 +320,7 @@ func (b *Broker) listAPIURLs() []string {
 	return append(there, away...)
 }
 
-// stillOpen reads the record of a segment behind everything that was decided before.
+// stillOpen checks with a linearizable read that a segment is open.
 func (b *Broker) stillOpen(ctx context.Context, topic string, id storage.SegmentID) (bool, error) {
 	t, err := b.cp.ReadTopic(ctx, topic)
 	switch {
@@ -342,7 +339,7 @@ type replicaClient interface {
 	repair.Replicas
 }
 
-// replicaClientOf is the path to a broker's replicas, or nil if no address of it is known.
+// replicaClientOf returns a client for a broker's replicas, or nil if its address is unknown.
 func (b *Broker) replicaClientOf(id storage.BrokerID) replicaClient {
 	if id == b.self {
 		return b.replicas
@@ -357,23 +354,23 @@ func (b *Broker) replicaClientOf(id storage.BrokerID) replicaClient {
 // ID is this broker's id.
 func (b *Broker) ID() storage.BrokerID { return b.self }
 
-// Boot counts the starts on this folder, this one included.
+// Boot returns the number of starts on this data directory, including this one.
 func (b *Broker) Boot() storage.Boot { return b.boot }
 
-// APIAddr and OpsAddr are the listeners' addresses.
+// APIAddr returns the address of the API listener.
 func (b *Broker) APIAddr() string { return b.net.api.Addr().String() }
 
 // OpsAddr is the address of the operations port.
 func (b *Broker) OpsAddr() string { return b.net.ops.Addr().String() }
 
-// SameAddresses is a configuration with the addresses that this broker has, where it names free ports.
+// SameAddresses returns cfg with the addresses that this broker has actually bound.
 func (b *Broker) SameAddresses(cfg Config) Config {
 	cfg.API, cfg.Ops = b.APIAddr(), b.OpsAddr()
 	cfg.RPC, cfg.Raft, cfg.Gossip = b.net.rpc.Addr().String(), b.net.raft, b.net.gossip
 	return cfg
 }
 
-// URLs are the base URLs under which others reach the API and operations ports.
+// URLs returns the advertised base URLs of the API and operations ports.
 func (b *Broker) URLs() (api, ops string) {
 	s := b.net.scheme() + "://"
 	return s + b.net.advertisedAddress(b.APIAddr()), s + b.net.advertisedAddress(b.OpsAddr())

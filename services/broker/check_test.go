@@ -17,8 +17,8 @@ import (
 func TestNamesOfHosts(t *testing.T) {
 	for name, want := range map[string]string{
 		"broker1": "", "my_host": "", "::1": "", "[::1]": "", "10.0.0.1": "", "fe80::1%eth0": "", " Broker1.example.net ": "",
-		"0.0.0.0": "no address that others can call", "[::]": "no address that others can call", "http://broker1:4040/": "such as broker1", "broker1:4040": "such as broker1",
-		"[::1]:4040": "such as ::1", "broker 1": "want a host alone",
+		"0.0.0.0": "wildcard address", "[::]": "wildcard address", "http://broker1:4040/": "such as broker1", "broker1:4040": "such as broker1",
+		"[::1]:4040": "such as ::1", "broker 1": "want a host without",
 	} {
 		err := Config{Data: "d", Advertise: name}.Validate()
 		if (err != nil) != (want != "") || err != nil && (!strings.HasPrefix(err.Error(), "advertise ") || !strings.Contains(err.Error(), want)) {
@@ -51,10 +51,10 @@ func TestCheckIsAsStrictAsAStart(t *testing.T) {
 		"good":           {func(*Config) {}, nil, ""},
 		"founders":       {func(c *Config) { c.BootstrapExpect, c.Founders = 2, []string{"localhost:4042", "b:4042"} }, storage.ErrInvalid, "own address 127.0.0.1:4042: add it, or set advertise"},
 		"founders, good": {func(c *Config) { c.BootstrapExpect, c.Founders, c.Advertise = 2, []string{"a:4042", "b:4042"}, "A" }, nil, ""},
-		"a file":         {func(c *Config) { c.Data = file }, storage.ErrDataDirRefused, "data folder"},
-		"below a file":   {func(c *Config) { c.Data = filepath.Join(file, "below") }, storage.ErrDataDirRefused, "data folder"},
+		"a file":         {func(c *Config) { c.Data = file }, storage.ErrDataDirRefused, "data directory"},
+		"below a file":   {func(c *Config) { c.Data = filepath.Join(file, "below") }, storage.ErrDataDirRefused, "data directory"},
 		"others' files":  {func(c *Config) { c.Data = filepath.Dir(file) }, storage.ErrDataDirRefused, `it holds "file"`},
-		"another's host": {func(c *Config) { c.API, c.Insecure = "192.0.2.1:4040", true }, storage.ErrInvalid, `api "192.0.2.1:4040": this machine can't listen there`},
+		"another's host": {func(c *Config) { c.API, c.Insecure = "192.0.2.1:4040", true }, storage.ErrInvalid, `api "192.0.2.1:4040": cannot listen on this address`},
 	} {
 		cfg := Config{Data: filepath.Join(t.TempDir(), "not", "there")}
 		c.change(&cfg)
@@ -68,7 +68,7 @@ func TestCheckIsAsStrictAsAStart(t *testing.T) {
 	}
 }
 
-// TestRaftFolderOfAnother: a lost data folder beside metadata that is left costs the cluster no broker on record that never comes.
+// TestRaftFolderOfAnother: a lost data directory beside metadata that is left costs the cluster no broker on record that never comes.
 func TestRaftFolderOfAnother(t *testing.T) {
 	cfg := Config{Data: filepath.Join(t.TempDir(), "data"), RaftDir: t.TempDir(), API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0", Gossip: "127.0.0.1:0", Bootstrap: true}
 	if err := os.WriteFile(filepath.Join(cfg.RaftDir, "IDENTITY"), []byte("cluster a broker b\n"), 0o600); err != nil {
@@ -94,7 +94,7 @@ func TestRaftFolderOfAnother(t *testing.T) {
 func TestNameWithoutAddressIsWaitedFor(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	log := slog.New(slog.NewTextHandler(onWrite(func(line string) {
-		if strings.Contains(line, "the name of this broker has no address yet") {
+		if strings.Contains(line, "the advertised name does not resolve yet") {
 			cancel()
 		}
 	}), nil))
@@ -117,7 +117,7 @@ func (f onWrite) Write(b []byte) (int, error) {
 
 // TestRoomOfAFirstStart: a disk that is too small is told what a new folder takes, not what a restart does.
 func TestRoomOfAFirstStart(t *testing.T) {
-	for size, want := range map[int64]string{0: "takes 144 MiB", 16 << 20: "takes 48 MiB"} {
+	for size, want := range map[int64]string{0: "needs 144 MiB", 16 << 20: "needs 48 MiB"} {
 		err := (&Broker{cfg: Config{JournalFileBytes: size}}).explainDiskFull(syscall.ENOSPC)
 		if !errors.Is(err, storage.ErrDiskFull) || !strings.Contains(err.Error(), want) {
 			t.Errorf("journal_file_bytes %d: %v, want %q", size, err, want)

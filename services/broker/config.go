@@ -22,7 +22,7 @@ import (
 
 // Config is a broker's settings. Zero values stand for the defaults.
 type Config struct {
-	// Data is the data directory. Required. It is made if missing.
+	// Data is the data directory, which is created if missing. Required.
 	Data string
 	// RaftDir is where metadata's Raft log lives. Default: "raft" in Data.
 	RaftDir string
@@ -36,30 +36,27 @@ type Config struct {
 	// Advertise is the host under which other brokers and clients reach the listeners. Default: the listeners' own; required if one of them
 	// listens on every interface.
 	Advertise string
-	// Bootstrap lets an empty directory found a cluster of this one broker: at once, or, with Join, after all of those have said that they belong to none.
+	// Bootstrap lets an uninitialized broker bootstrap a single-broker cluster. With Join, it first waits until all those brokers report that they have no cluster.
 	Bootstrap bool
-	// BootstrapExpect and Founders order a founding together: Founders are the RPC addresses of BootstrapExpect brokers, this one among them,
-	// and all of them are started with the same list.
+	// BootstrapExpect and Founders request a joint bootstrap. Founders holds the RPC addresses of BootstrapExpect brokers, including this one, and must be the same on all of them.
 	BootstrapExpect int
 	Founders        []string
-	// Join are RPC addresses of some brokers of the cluster that an empty directory joins. Who founds as well names all others.
+	// Join holds RPC addresses of the cluster to join. With Bootstrap, it must list all other brokers.
 	Join []string
-	// Attributes are what placement may spread over: "zone" -> "a".
+	// Attributes define failure domains for placement, such as "zone" -> "a".
 	Attributes map[string]string
-	// TLS are PEM files. With a certificate the API and operations ports talk TLS; with authorities too, the ports between brokers talk mutual
-	// TLS. GossipKeys is a file of keys that encrypt the gossip.
+	// TLS names PEM files. A certificate enables TLS on the API and operations ports, and a CA also enables mTLS between brokers. GossipKeys is a file of gossip encryption keys.
 	TLS        transport.Files
 	GossipKeys string
-	// Insecure allows to listen beyond loopback without them.
+	// Insecure allows non-loopback listeners without TLS or gossip keys.
 	Insecure bool
 	// Vnodes is the number of metadata shards of a new cluster. Default 16.
 	Vnodes int
 	// ElectionTimeout of the Raft groups. Default 1 s.
 	ElectionTimeout time.Duration
-	// ReplaceAfter is how long a broker must be away before its votes in metadata groups are given to others; at least 1 s. Default 10 min.
+	// ReplaceAfter is how long a broker must be offline before it is replaced as a Raft voter; at least 1 s. Default 10 min.
 	ReplaceAfter time.Duration
-	// SegmentMaxBytes and SegmentMaxAge go into the policy "default" when this start founds the cluster; afterwards the recorded policy counts.
-	// Defaults 256 MiB and 1 h.
+	// SegmentMaxBytes and SegmentMaxAge initialize the policy "default" at bootstrap, and are ignored later. Defaults 256 MiB and 1 h.
 	SegmentMaxBytes int64
 	SegmentMaxAge   time.Duration
 	// JournalFileBytes and JournalMaxBytes size the journal. Defaults 64 MiB and 1 GiB.
@@ -67,34 +64,33 @@ type Config struct {
 	JournalMaxBytes  int64
 	// DiskReserve is the free space in bytes below which appends are refused. Default: the smaller of 5 % and 2 GiB.
 	DiskReserve uint64
-	// SplitAfter is how long a range must get more than its policy's rates before it is split by itself. Default 1 min.
+	// SplitAfter is how long a range must exceed its policy's rates before it is split automatically. Default 1 min.
 	SplitAfter time.Duration
 	// EagerHeads opens the first segments of a topic when it is created, not when it is first written to.
 	EagerHeads bool
 	// Bucket is the URL of the bucket that sealed segments go to, unless a topic's policy names another. Empty: they stay on the brokers' disks.
 	Bucket string
-	// AllowedBuckets are URLs of the buckets and folders that callers of the API may name, for policies and restores, beside Bucket. Default: any.
+	// AllowedBuckets lists the bucket and directory URLs, besides Bucket, that API callers may use in policies and restores. Default: any.
 	AllowedBuckets []string
-	// AllowedOrigins are web origins, like https://app.example.net, whose pages may use the API beside those that this machine serves.
+	// AllowedOrigins lists the CORS origins, such as https://app.example.net, that may use the API in addition to local ones.
 	AllowedOrigins []string
-	// AllowedHosts are names that requests may be for, beside Advertise and those of loopback, where API or Ops listen on loopback, such as that of a proxy. Elsewhere
-	// any name is good.
+	// AllowedHosts lists extra Host header values, such as a proxy's, for listeners on loopback. Advertise and loopback names are always allowed. Other listeners accept any host.
 	AllowedHosts []string
 	// Profiling serves profiles on the operations port to callers of other machines, too.
 	Profiling bool
-	// BrokerNames are names or addresses of which a caller's certificate must have one to count as a broker, like *.brokers.example.net. Default: any.
+	// BrokerNames lists names or addresses, such as *.brokers.example.net. A peer's certificate must match one to authenticate as a broker. Default: any.
 	BrokerNames []string
 	// ProducerExpiry is how long the newest sealed segment of a range keeps its local copies, whatever the policy says. Default 1 h.
 	ProducerExpiry time.Duration
 	// DeleteGrace is how long objects stay in the bucket after their segment or topic was deleted. Default 24 h.
 	DeleteGrace time.Duration
-	// DrainGrace is how long a stop waits for calls under way. Default 10 s.
+	// DrainGrace is how long a shutdown waits for in-flight requests. Default 10 s.
 	DrainGrace time.Duration
-	// Version is what the broker calls itself.
+	// Version is the version that the broker reports.
 	Version string
 }
 
-// WithDefaults is the configuration that a broker of c runs with.
+// WithDefaults returns the effective configuration.
 func (c Config) WithDefaults() Config {
 	def := func(p *string, v string) {
 		if *p == "" {
@@ -130,7 +126,7 @@ func (c Config) WithDefaults() Config {
 	return c
 }
 
-// commonListenHost is the name, if it is one, of the host that all ports are on. Certificates are for names: others must hear that one, and not the address that it has.
+// commonListenHost returns the host name that all listeners share, or "". Certificates are issued for names, so the broker must advertise that name and not its IP address.
 func (c Config) commonListenHost() (name string) {
 	for _, addr := range []string{c.API, c.Ops, c.RPC, c.Raft, c.Gossip} {
 		host, _, err := net.SplitHostPort(addr)
@@ -142,7 +138,7 @@ func (c Config) commonListenHost() (name string) {
 	return strings.ToLower(name)
 }
 
-// allowedBuckets are those that callers may name.
+// allowedBuckets returns the bucket allowlist, including the default bucket.
 func (c Config) allowedBuckets() admin.Buckets {
 	if len(c.AllowedBuckets) == 0 || c.Bucket == "" {
 		return c.AllowedBuckets
@@ -150,12 +146,12 @@ func (c Config) allowedBuckets() admin.Buckets {
 	return append(slices.Clone(c.AllowedBuckets), c.Bucket)
 }
 
-// allowedHosts are the names that requests to a listener may be for.
+// allowedHosts returns the Host header values that a listener accepts.
 func (c Config) allowedHosts(listen string) rpc.Hosts {
 	return rpc.HostsOf(listen, c.Advertise, c.AllowedHosts)
 }
 
-// Validate reports every fault at once, each wrapping storage.ErrInvalid.
+// Validate reports all errors together, each wrapping storage.ErrInvalid.
 func (c Config) Validate() error {
 	c = c.WithDefaults()
 	var faults []error
@@ -163,7 +159,7 @@ func (c Config) Validate() error {
 		faults = append(faults, fmt.Errorf(format+": %w", append(args, storage.ErrInvalid)...))
 	}
 	if c.Data == "" {
-		fault("data: name a folder")
+		fault("data: a directory is required")
 	}
 	faults = append(faults, c.validateNetwork()...)
 	if c.Vnodes < 0 || c.Vnodes > root.MaxVnodes {
@@ -183,7 +179,7 @@ func (c Config) Validate() error {
 		case err != nil:
 			fault("bucket: %v", err)
 		case t.Dir != nil && !filepath.IsAbs(t.Dir.Path):
-			fault("bucket %q: name the whole path: the URL is recorded, and read by every broker", c.Bucket)
+			fault("bucket %q: use an absolute path, because every broker reads this URL from the metadata", c.Bucket)
 		}
 	}
 	if err := admin.Buckets(c.AllowedBuckets).Check(); err != nil {
@@ -193,20 +189,20 @@ func (c Config) Validate() error {
 		fault("allowed_origins: %v", err)
 	}
 	if len(c.BrokerNames) > 0 && c.TLS.CA == "" {
-		fault("broker_names: they are looked for in certificates, which need tls_ca")
+		fault("broker_names requires tls_ca, because the names are matched against certificates")
 	}
 	if c.ProducerExpiry < 0 || c.DeleteGrace < 0 {
-		fault("producer_expiry %v, delete_grace %v: want no negative times", c.ProducerExpiry, c.DeleteGrace)
+		fault("producer_expiry %v, delete_grace %v: must not be negative", c.ProducerExpiry, c.DeleteGrace)
 	}
 	if c.DrainGrace < 0 {
 		fault("drain_grace %v is negative", c.DrainGrace)
 	}
 	for _, text := range root.SegmentFaults(cmp.Or(uint64(c.SegmentMaxBytes), root.DefaultSegmentMaxBytes), cmp.Or(c.SegmentMaxAge, root.DefaultSegmentMaxAge)) {
-		fault("%s", text) // the policy "default" would be refused at the founding
+		fault("%s", text) // the bootstrap would reject the policy "default"
 	}
 	file, all := c.journalFileBytes(), cmp.Or(c.JournalMaxBytes, 1<<30)
 	if file < 16<<20 || file > 1<<30 || file%4096 != 0 {
-		fault("journal_file_bytes %d: want 16 MiB, so that the largest batch fits, to 1 GiB, in whole blocks of 4 KiB", file)
+		fault("journal_file_bytes %d: want a multiple of 4 KiB from 16 MiB (to fit the largest batch) to 1 GiB", file)
 	}
 	if all/4 < file {
 		fault("journal_max_bytes %d: want at least four files of %d (journal_file_bytes)", all, file)
@@ -214,36 +210,35 @@ func (c Config) Validate() error {
 	return errors.Join(faults...)
 }
 
-// Host is what others call this broker by, so that its certificate must be for it: advertise, else where it listens for other brokers if they verify
-// it. Empty: not known.
+// Host returns the name that this broker's certificate must cover: Advertise, or with mTLS the host of the RPC listener. It returns "" if that is unknown.
 func (c Config) Host() string {
 	c = c.WithDefaults()
-	if transport.IsLoopback(c.Advertise) && c.Advertise == c.commonListenHost() { // a broker alone is called by nobody
+	if transport.IsLoopback(c.Advertise) && c.Advertise == c.commonListenHost() { // a standalone broker has no peers
 		return ""
 	}
 	if c.Advertise != "" || c.TLS.CA == "" {
 		return c.Advertise
 	}
 	host, _, err := net.SplitHostPort(c.RPC)
-	if err != nil || transport.IsLoopback(host) { // a broker alone is called by nobody
+	if err != nil || transport.IsLoopback(host) { // a standalone broker has no peers
 		return ""
 	}
 	return host
 }
 
-// validateNetwork looks at addresses and at what secures them.
+// validateNetwork checks the addresses and their transport security.
 func (c Config) validateNetwork() (faults []error) {
 	fault := func(format string, args ...any) {
 		faults = append(faults, fmt.Errorf(format+": %w", append(args, storage.ErrInvalid)...))
 	}
 	secure, mutual := c.TLS.Cert != "", c.TLS.Cert != "" && c.TLS.CA != ""
 	if (c.TLS.Cert == "") != (c.TLS.Key == "") || c.TLS.CA != "" && c.TLS.Cert == "" {
-		fault("tls_cert, tls_key and tls_ca: a certificate needs its key, and authorities are of use only beside them")
+		fault("tls_cert, tls_key and tls_ca: set tls_cert and tls_key together; tls_ca requires both")
 	}
 	if host, _ := suggestAddress(c.Advertise, ""); c.Advertise != "" && !isHost(c.Advertise) {
-		fault("advertise %q: want a host alone, without scheme and port, such as %s", c.Advertise, host)
+		fault("advertise %q: want a host without scheme or port, such as %s", c.Advertise, host)
 	} else if ip := net.ParseIP(c.Advertise); ip != nil && ip.IsUnspecified() {
-		fault("advertise %q is no address that others can call: name the host, or its own address", c.Advertise)
+		fault("advertise %q is a wildcard address: use this machine's host name or IP address", c.Advertise)
 	}
 	ports := map[string]string{}
 	for i, a := range []struct {
@@ -257,11 +252,11 @@ func (c Config) validateNetwork() (faults []error) {
 			continue
 		}
 		if host == "" {
-			fault("%s %q: name the host: an empty one would listen on every interface", a.name, a.addr)
+			fault("%s %q: specify a host, because an empty one would listen on every interface", a.name, a.addr)
 			continue
 		}
 		if ip := net.ParseIP(host); ip != nil && ip.IsUnspecified() && c.Advertise == "" {
-			fault("%s %q listens on every interface: say in advertise under which host others reach it", a.name, a.addr)
+			fault("%s %q listens on every interface: set advertise to the host that others should connect to", a.name, a.addr)
 		}
 		if err := transport.RequireSecure(a.addr, a.secure, c.Insecure); err != nil {
 			faults = append(faults, fmt.Errorf("%s: %w", a.name, err))
@@ -269,14 +264,14 @@ func (c Config) validateNetwork() (faults []error) {
 		if n, err := strconv.ParseUint(port, 10, 16); err != nil {
 			fault("%s %q: want a port from 0 to 65535", a.name, a.addr)
 		} else if other := ports[port]; n > 0 && other != "" {
-			fault("%s %q: %s has this port already", a.name, a.addr, other)
+			fault("%s %q: %s already uses this port", a.name, a.addr, other)
 		}
 		ports[port] = a.name
 	}
 	return append(faults, c.validateBootstrap()...)
 }
 
-// validateBootstrap looks at what brings an empty directory into a cluster.
+// validateBootstrap checks the bootstrap and join settings.
 func (c Config) validateBootstrap() (faults []error) {
 	fault := func(format string, args ...any) {
 		faults = append(faults, fmt.Errorf(format+": %w", append(args, storage.ErrInvalid)...))
@@ -304,9 +299,9 @@ func (c Config) validateBootstrap() (faults []error) {
 	}
 	switch named := len(c.Founders); {
 	case c.Bootstrap && c.BootstrapExpect+named > 0:
-		fault("bootstrap founds a cluster of this one broker, bootstrap_expect and founders one of several: leave out bootstrap, or the other two")
+		fault("bootstrap (one broker) conflicts with bootstrap_expect and founders (several brokers): remove one or the other")
 	case c.BootstrapExpect > 0 && named == 0:
-		fault("bootstrap_expect %d: name the rpc addresses of these brokers in founders, this one's among them", c.BootstrapExpect)
+		fault("bootstrap_expect %d: list the rpc addresses of those brokers, including this one, in founders", c.BootstrapExpect)
 	case c.BootstrapExpect != named:
 		fault("bootstrap_expect %d: founders names %d brokers: set bootstrap_expect: %d, or correct the list", c.BootstrapExpect, named, named)
 	}

@@ -44,7 +44,7 @@ func TestValidateReportsEveryFault(t *testing.T) {
 	}
 	// One port for two listeners would let the first of them win.
 	err = Config{Data: "d", API: "127.0.0.1:9", Ops: "localhost:9"}.Validate()
-	if err == nil || !strings.Contains(err.Error(), "api has this port already") {
+	if err == nil || !strings.Contains(err.Error(), "api already uses this port") {
 		t.Errorf("got %v", err)
 	}
 	if err = (Config{Data: "d", API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0", Gossip: "127.0.0.1:0"}).Validate(); err != nil {

@@ -11,10 +11,10 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// maxConnections is how many clients may be connected at a time: half of what the process may open. The rest is for files and for other brokers.
+// maxConnections returns the client connection limit: half of the file descriptor limit. The rest is for files and peers.
 func maxConnections() int64 { return int64(vfs.Descriptors() / 2) }
 
-// limitedListener is a listener for clients. A connection beyond its bound is closed at once, so that the client tries another broker and does not wait.
+// limitedListener closes connections above its limit immediately, so that clients try another broker instead of waiting.
 type limitedListener struct {
 	net.Listener
 	limit int64
@@ -22,7 +22,7 @@ type limitedListener struct {
 	log   *slog.Logger
 
 	open     atomic.Int64
-	warnedAt atomic.Int64 // when it was last told of, in Unix nanoseconds
+	warnedAt atomic.Int64 // time of the last warning, in Unix nanoseconds
 }
 
 // Accept implements net.Listener.
@@ -36,7 +36,7 @@ func (l *limitedListener) Accept() (net.Conn, error) {
 			return &limitedConn{Conn: c, of: l}, nil
 		}
 		l.open.Add(-1)
-		_ = c.Close() // nothing was said on it
+		_ = c.Close() // nothing was sent
 		if now := time.Now().UnixNano(); now-l.warnedAt.Load() > int64(time.Minute) {
 			l.warnedAt.Store(now)
 			l.log.Warn("too many connections; new ones are closed: raise the limit of open files, see `malachi doctor limits`", "connections", l.limit)
@@ -89,7 +89,7 @@ type limitedConn struct {
 	once sync.Once
 }
 
-// CloseWrite ends what is sent.
+// CloseWrite shuts down the sending side.
 func (c *limitedConn) CloseWrite() error {
 	if w, ok := c.Conn.(interface{ CloseWrite() error }); ok {
 		return w.CloseWrite()

@@ -17,18 +17,17 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// frontend serves the ports for clients and operators from the moment that they are open: a broker may wait long for its cluster, and whoever calls it
-// is told so instead of being left without an answer.
+// frontend serves the API and operations ports from the beginning of startup. A broker may wait a long time for its cluster, and callers should learn why instead of timing out.
 type frontend struct {
 	api, ops *http.Server
 	health   *grpchealth.StaticChecker
-	// handler answers the API: first that the broker starts, then with its services.
+	// handler rejects requests during startup, and is then replaced by the services.
 	handler atomic.Pointer[http.Handler]
-	// startupStep says in plain words what Open is at.
+	// startupStep describes what Open is doing.
 	startupStep atomic.Pointer[func() string]
-	// awaitsInit: only a command brings Open on.
+	// awaitsInit is set while startup waits for `cluster init`.
 	awaitsInit atomic.Bool
-	// opened: Open has succeeded, and what it has made may be read.
+	// opened is set once Open has succeeded and the services may be accessed.
 	opened atomic.Bool
 	// running is closed by Run. Calls that come between Open and Run wait for it.
 	running chan struct{}
@@ -36,20 +35,20 @@ type frontend struct {
 
 var publicServices = []string{"", malachiv1connect.ProduceServiceName, malachiv1connect.FetchServiceName, malachiv1connect.AdminServiceName, malachiv1connect.GroupServiceName}
 
-// startFrontend begins to answer on both ports.
+// startFrontend starts serving both ports.
 func (b *Broker) startFrontend() {
 	f := &b.frontend
 	f.running = make(chan struct{})
 	f.health = grpchealth.NewStaticChecker(publicServices[1:]...)
 	b.setHealth(grpchealth.StatusNotServing)
-	b.setStartupStep("the broker starts")
+	b.setStartupStep("the broker is starting")
 	starting := rpc.Handler(rpc.Services{
 		Produce: malachiv1connect.UnimplementedProduceServiceHandler{}, Fetch: malachiv1connect.UnimplementedFetchServiceHandler{},
 		Admin: malachiv1connect.UnimplementedAdminServiceHandler{},
 	}, rpc.Deps{Logger: b.log, Health: f.health, Origins: b.cfg.AllowedOrigins, Hosts: b.cfg.allowedHosts(b.cfg.API), Refuse: func() error {
 		err := b.checkStarted()
-		if err == nil { // since the call came
-			return fmt.Errorf("the broker has just begun to serve: %w", storage.ErrUnavailable)
+		if err == nil { // startup completed during this request
+			return fmt.Errorf("the broker has just finished starting; retry: %w", storage.ErrUnavailable)
 		}
 		refusal := &rpc.Error{Reason: v1.Reason_UNAVAILABLE, Text: err.Error(), Retry: time.Second}
 		if !b.frontend.awaitsInit.Load() {
@@ -95,12 +94,12 @@ func (b *Broker) setHealth(to grpchealth.Status) {
 	}
 }
 
-// setStartupStep notes what Open is at, for whoever asks why this broker does not serve yet.
+// setStartupStep sets the reason that probes and clients get during startup.
 func (b *Broker) setStartupStep(what string) { b.setStartupStepFunc(func() string { return what }) }
 
 func (b *Broker) setStartupStepFunc(what func() string) { b.frontend.startupStep.Store(&what) }
 
-// checkStarted is nil once Open has succeeded, and else says what it is at.
+// checkStarted returns nil once Open has succeeded, and otherwise the current startup step.
 func (b *Broker) checkStarted() error {
 	if b.frontend.opened.Load() {
 		return nil
@@ -108,7 +107,7 @@ func (b *Broker) checkStarted() error {
 	return fmt.Errorf("not serving yet: %s", (*b.frontend.startupStep.Load())())
 }
 
-// serveAPI puts the services behind the API port. Calls wait until Run has started what they need.
+// serveAPI installs the services on the API port. Requests wait until Run has started.
 func (b *Broker) serveAPI() {
 	services := rpc.Handler(b.services, rpc.Deps{
 		Cluster: b.cp.Status().Cluster.String(),
@@ -120,26 +119,26 @@ func (b *Broker) serveAPI() {
 			services.ServeHTTP(w, r)
 		case <-r.Context().Done():
 		case <-b.backgroundCtx.Done():
-			http.Error(w, "the broker has ended", http.StatusServiceUnavailable)
+			http.Error(w, "the broker has stopped", http.StatusServiceUnavailable)
 		}
 	}))
 	b.frontend.handler.Store(&h)
 	b.frontend.opened.Store(true)
 }
 
-// drainAPI lets the calls under way end within ctx, and cuts off the others.
+// drainAPI waits for in-flight requests until ctx is done, and then aborts the rest.
 func (b *Broker) drainAPI(ctx context.Context) {
 	err := b.frontend.api.Shutdown(ctx)
 	if err == nil {
 		return
 	}
-	b.log.WarnContext(ctx, "calls under way were cut off", "error", err)
+	b.log.WarnContext(ctx, "aborted in-flight requests at shutdown", "error", err)
 	if err := b.frontend.api.Close(); err != nil {
 		b.log.WarnContext(ctx, "close api", "error", err)
 	}
 }
 
-// close ends what a start that failed has left serving.
+// close stops the servers, also after a failed start.
 func (f *frontend) close() (errs []error) {
 	for _, s := range []*http.Server{f.api, f.ops} {
 		if s != nil {

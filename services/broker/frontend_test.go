@@ -63,7 +63,7 @@ func TestWaitingBrokerAnswers(t *testing.T) {
 	}
 	for _, path := range []string{"/readyz", "/startupz"} {
 		code, text := get(t, "http://"+ports[1]+path)
-		for ; code == 503 && !strings.Contains(text, "no seed answers"); code, text = get(t, "http://"+ports[1]+path) { // its first round of questions
+		for ; code == 503 && !strings.Contains(text, "no seed responds"); code, text = get(t, "http://"+ports[1]+path) { // its first round of questions
 			if !strings.Contains(text, "not serving yet: ") {
 				t.Fatalf("%s gives no reason: %s", path, text)
 			}
@@ -80,7 +80,7 @@ func TestWaitingBrokerAnswers(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err = c.Admin().ListTopics(t.Context(), &v1.ListTopicsRequest{})
-	if e := client.AsError("list", err); e == nil || e.Reason != v1.Reason_UNAVAILABLE || !strings.Contains(e.Message, "no seed answers") {
+	if e := client.AsError("list", err); e == nil || e.Reason != v1.Reason_UNAVAILABLE || !strings.Contains(e.Message, "no seed responds") {
 		t.Errorf("a client is told: %v", err)
 	}
 	cancel()

@@ -68,7 +68,7 @@ func (b *Broker) listLivePeers() []storage.BrokerID {
 
 func (b *Broker) isAbsent(id storage.BrokerID) bool { return b.offlineFor(id) > 0 }
 
-// isReadOnly goes by gossip, which finds its way around a cut link.
+// isReadOnly reports whether a broker's disk is full or has failed. It uses gossip, which routes around a broken link.
 func (b *Broker) isReadOnly(id storage.BrokerID) bool {
 	return slices.ContainsFunc(b.members.Members(), func(m membership.Member) bool {
 		return m.ID == id && (m.State == stateFull || m.State == stateFailed)
@@ -116,7 +116,7 @@ func probePort(ctx context.Context, address string) error {
 	return conn.Close()
 }
 
-// Probe answers another broker's probe.
+// Probe handles another broker's health probe.
 func (m *monitor) Probe(context.Context, *intrav1.ProbeRequest) (*intrav1.ProbeResponse, error) {
 	report := m.Report()
 	res := &intrav1.ProbeResponse{DiskStalled: report.DiskStalled}

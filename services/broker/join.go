@@ -22,10 +22,10 @@ import (
 	"github.com/malachilog/malachi/storage/datadir"
 )
 
-// maxSkew is how far a broker's clock may be from this one's before it takes nothing new.
+// maxSkew is the clock offset above which a broker gets no new replicas.
 const maxSkew = time.Minute
 
-// quietLog sends what the HTTP server says of single connections to the debug level.
+// quietLog logs the HTTP server's per-connection errors at debug level.
 func quietLog(l *slog.Logger) *log.Logger { return slog.NewLogLogger(l.Handler(), slog.LevelDebug) }
 
 func (b *Broker) transportDeps() transport.Deps { return transport.Deps{Logger: b.log} }
@@ -37,7 +37,7 @@ func (b *Broker) rpcAddress(id storage.BrokerID) (string, bool) {
 	return b.members.RPCAddress(id)
 }
 
-// chooseVoters places the votes of a metadata group as segments are placed: who votes goes on to.
+// chooseVoters places the voters of a Raft group like the replicas of a segment, keeping current voters.
 func (b *Broker) chooseVoters(group uint64, candidates []voters.Candidate, n int) []storage.BrokerID {
 	var all []placement.Broker
 	var keep []storage.BrokerID
@@ -93,7 +93,7 @@ func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
 	return b.openMembership(ctx, b.joined)
 }
 
-// openMembership begins to gossip. The others' addresses come from it.
+// openMembership starts gossip, which supplies the addresses of the other brokers.
 func (b *Broker) openMembership(ctx context.Context, met discovery.Outcome) (err error) {
 	n := &b.net
 	cfg := membership.Config{
@@ -105,7 +105,7 @@ func (b *Broker) openMembership(ctx context.Context, met discovery.Outcome) (err
 	if n.keys != nil {
 		cfg.Keys = n.keys.Keys()
 	}
-	b.meta = membership.Meta{ // without addresses: the cluster has not judged this start yet, and what is meant for this broker must not go to a copy of it
+	b.meta = membership.Meta{ // no addresses until this start is verified, so that a clone attracts no traffic
 		Attributes: b.cfg.Attributes, Version: b.cfg.Version, Level: storage.CurrentLevel,
 	}
 	b.members, err = b.openGossip(ctx, cfg)
@@ -127,10 +127,10 @@ func (b *Broker) openMembership(ctx context.Context, met discovery.Outcome) (err
 	return nil
 }
 
-// dnsRetryInterval is how often a name is looked up that means nothing yet.
+// dnsRetryInterval is the delay between lookups of this broker's own name.
 const dnsRetryInterval = time.Second
 
-// openGossip opens the membership once this broker's own name resolves: where brokers come and go, names appear after them.
+// openGossip starts gossip once this broker's name resolves. In orchestrated environments, DNS records appear after the process.
 func (b *Broker) openGossip(ctx context.Context, cfg membership.Config) (*membership.Membership, error) {
 	again := time.NewTicker(dnsRetryInterval)
 	defer again.Stop()
@@ -140,8 +140,8 @@ func (b *Broker) openGossip(ctx context.Context, cfg membership.Config) (*member
 			return m, err
 		}
 		if !told {
-			b.setStartupStep("the name of this broker has no address yet: " + cfg.Advertise)
-			b.log.WarnContext(ctx, "the name of this broker has no address yet: waiting for it; if it is wrong, correct advertise", "error", err)
+			b.setStartupStep("the advertised name does not resolve yet: " + cfg.Advertise)
+			b.log.WarnContext(ctx, "the advertised name does not resolve yet; if it is wrong, correct advertise", "error", err)
 		}
 		select {
 		case <-again.C:
@@ -151,7 +151,7 @@ func (b *Broker) openGossip(ctx context.Context, cfg membership.Config) (*member
 	}
 }
 
-// openControlPlane joins the metadata groups, and has this boot registered.
+// openControlPlane verifies this start, joins the Raft groups and registers the boot.
 func (b *Broker) openControlPlane(ctx context.Context) error {
 	m := b.dir.Marker()
 	cluster, err := bootstrap.ParseClusterID(m.Cluster)
@@ -207,14 +207,14 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 
 // describeRegistration says what the registration of this start waits for.
 func (b *Broker) describeRegistration() string {
-	const waits = "this start is to be registered with the cluster, for which a quorum of the metadata's brokers must answer"
+	const waits = "registering with the cluster, which requires a metadata quorum"
 	if at := b.members.KeyMismatch(); at != "" {
 		return describeKeyMismatch(at) + "; " + waits
 	}
 	return waits
 }
 
-// applyInitialPolicy puts the configured sizes into the policy of the cluster that this start founds.
+// applyInitialPolicy writes the configured segment limits to the default policy of a new cluster.
 func (b *Broker) applyInitialPolicy(ctx context.Context) error {
 	var u controlplane.PolicyUpdate
 	if b.cfg.SegmentMaxBytes > 0 {
@@ -231,13 +231,13 @@ func (b *Broker) applyInitialPolicy(ctx context.Context) error {
 	return err
 }
 
-// saveFeatureLevel names the cluster's level in the folder: an older build refuses it before it changes anything.
+// saveFeatureLevel writes the feature level to the marker, so that an older version refuses the data directory before changing it.
 func (b *Broker) saveFeatureLevel(l storage.Level) error {
 	_, err := b.dir.Update(func(m *datadir.Marker) { m.Level = max(m.Level, l) })
 	return err
 }
 
-// advertisedAddresses are those under which others reach this broker, as root records them.
+// advertisedAddresses returns this broker's advertised addresses by listener name.
 func (b *Broker) advertisedAddresses() map[string]string {
 	n := &b.net
 	return map[string]string{
@@ -246,13 +246,13 @@ func (b *Broker) advertisedAddresses() map[string]string {
 	}
 }
 
-// Cluster names the cluster of this broker, and through whom it has come there if it has joined with this start.
+// Cluster returns the cluster id as text, and notes if this start bootstrapped or joined the cluster.
 func (b *Broker) Cluster() string {
 	switch id := b.joined.Cluster.String(); {
 	case b.joined.At != "":
-		return id + ", which it has joined at " + b.joined.At
+		return id + ", which it joined at " + b.joined.At
 	case b.joined.Bootstrapped:
-		return id + ", which it has founded"
+		return id + ", which it bootstrapped"
 	default:
 		return id
 	}

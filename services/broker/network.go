@@ -21,17 +21,17 @@ import (
 	"github.com/malachilog/malachi/services/transport"
 )
 
-// ErrPortInUse: another process listens there.
+// ErrPortInUse means that another process listens on a configured port.
 var ErrPortInUse = errors.New("port in use")
 
-// network is what a broker listens on and calls others with.
+// network holds a broker's listeners and peer connections.
 type network struct {
 	opsIdle idleConnections
 
 	cfg    Config
 	source *transport.Source // nil without TLS
 	keys   *transport.KeyFile
-	// Listeners, of bare TCP.
+	// Plain TCP listeners.
 	api, ops, rpc net.Listener
 	raft, gossip  string // addresses for libraries that listen for themselves
 	peers         *rpc.Peers
@@ -39,13 +39,13 @@ type network struct {
 	peerHandler   atomic.Pointer[http.Handler]
 }
 
-// open takes the ports: one in use must not cost a boot.
+// open loads the TLS files and binds the ports.
 func (n *network) open(deps transport.Deps) (err error) {
 	if n.cfg.Insecure {
 		deps.Logger.Warn("insecure: true: ports beyond loopback may be served without transport security")
 	}
 	if host, _, err := net.SplitHostPort(n.cfg.API); err == nil && !transport.IsLoopback(host) && len(n.cfg.AllowedBuckets) == 0 {
-		deps.Logger.Warn("allowed_buckets is not set: whoever reaches the API may name any bucket, and any folder of this machine, for policies and restores")
+		deps.Logger.Warn("allowed_buckets is not set: any API client can use any bucket or local directory in policies and restores")
 	}
 	if n.cfg.TLS.Cert != "" {
 		if n.source, err = transport.Open(n.cfg.TLS, deps); err != nil {
@@ -74,11 +74,11 @@ func (n *network) open(deps transport.Deps) (err error) {
 		to         *string
 		name, addr string
 	}{{&n.raft, "raft", n.cfg.Raft}, {&n.gossip, "gossip", n.cfg.Gossip}} {
-		probe, err := listen(l.name, l.addr) // the libraries listen for themselves, later; this is to find out, and to know the port
+		probe, err := listen(l.name, l.addr) // check and resolve the port, which the library binds later
 		if err != nil {
 			return err
 		}
-		host, _, herr := net.SplitHostPort(l.addr) // as it was given: 0.0.0.0 would come back as [::], which the Raft library does not take
+		host, _, herr := net.SplitHostPort(l.addr) // as configured: the Raft library rejects [::] for 0.0.0.0
 		_, port, perr := net.SplitHostPort(probe.Addr().String())
 		if err := errors.Join(herr, perr, probe.Close()); err != nil {
 			return fmt.Errorf("listen for %s: %w", l.name, err)
@@ -96,7 +96,7 @@ func listen(name, addr string) (net.Listener, error) {
 	return l, portError(name, addr, err)
 }
 
-// portError says in plain words that a port is in use.
+// portError converts EADDRINUSE to ErrPortInUse, with advice.
 func portError(name, addr string, err error) error {
 	if errors.Is(err, syscall.EADDRINUSE) {
 		return fmt.Errorf("%s %s: %w: another process listens there; choose another address for %s", name, addr, ErrPortInUse, name)
@@ -104,10 +104,10 @@ func portError(name, addr string, err error) error {
 	return err
 }
 
-// usesMutualTLS reports whether brokers show each other certificates.
+// usesMutualTLS reports whether brokers authenticate each other with certificates.
 func (n *network) usesMutualTLS() bool { return n.source != nil && n.source.Mutual() }
 
-// certificateExpiry tells when the certificate in use ends. Nil without TLS.
+// certificateExpiry returns a function for the expiry time of the current certificate, or nil without TLS.
 func (n *network) certificateExpiry() func() time.Time {
 	if n.source == nil {
 		return nil
@@ -153,7 +153,7 @@ func (n *network) scheme() string {
 	return "http"
 }
 
-// servePeers begins to answer other brokers: who this is, and nothing else until it is registered.
+// servePeers returns a function that serves the inter-broker port. Only discovery is available until servePeerServices.
 func (n *network) servePeers(b *Broker) func() error {
 	n.setPeerHandler(rpc.PeerHandler(b.log, b.self, func(s *connect.Server) { intrav1connect.RegisterClusterServiceHandler(s, b.node.Discovery) }))
 	n.peerServer = &http.Server{
@@ -171,7 +171,7 @@ func (n *network) servePeers(b *Broker) func() error {
 
 func (n *network) setPeerHandler(h http.Handler) { n.peerHandler.Store(&h) }
 
-// servePeerServices lets the other brokers reach replicas and coordinator: not before root has accepted this boot.
+// servePeerServices enables all inter-broker services. The root group must have accepted this boot.
 func (n *network) servePeerServices(b *Broker) {
 	n.setPeerHandler(rpc.PeerHandler(b.log, b.self, func(s *connect.Server) {
 		intrav1connect.RegisterClusterServiceHandler(s, b.node.Discovery)

@@ -7,7 +7,7 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// segmentMaxBytes is the size at which segments of a topic are closed.
+// segmentMaxBytes returns the size at which a topic's segments are sealed.
 func (b *Broker) segmentMaxBytes(topic storage.TopicUID) int64 {
 	t, ok := b.cp.CachedTopicByUID(topic)
 	if !ok {
@@ -17,7 +17,7 @@ func (b *Broker) segmentMaxBytes(topic storage.TopicUID) int64 {
 	return int64(p.SegmentMaxBytes)
 }
 
-// previewTiering is what would be done with a topic's closed segments if it were kept by a policy.
+// previewTiering returns what tiering would do with a topic under a policy.
 func (b *Broker) previewTiering(t *metadata.Topic, p root.Policy) tiering.Plan {
 	return b.tier.Topics.Preview(t, tiersOf(p))
 }

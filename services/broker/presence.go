@@ -9,19 +9,19 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// newPresence makes what knows who is there. It asks nobody before it runs, which it can once the cluster's record is open.
+// newPresence creates the failure detector. It must not run before the control plane is open.
 func (b *Broker) newPresence() *membership.Presence {
-	var read *root.State // whose addresses are in the address book
+	var read *root.State // the last state copied to the address book
 	return membership.NewPresence(membership.PresenceDeps{
 		Self: b.self, Logger: b.log, Missed: b.members.Absent, Probe: b.node.ProbeBroker,
 		Registered: func() (out []storage.BrokerID) {
 			st := b.cp.CachedState()
 			for _, r := range st.Brokers {
 				if r.Boot == 0 {
-					continue // admitted, and not there yet
+					continue // admitted, but never started
 				}
 				out = append(out, r.ID)
-				if st != read { // gossip may never have told of it, or only of where it was before
+				if st != read { // gossip may have no address, or an outdated one
 					b.members.Learn(r.ID, r.Boot, r.Addresses["rpc"], r.Addresses["raft"], r.Addresses["gossip"])
 				}
 			}
@@ -31,7 +31,7 @@ func (b *Broker) newPresence() *membership.Presence {
 	})
 }
 
-// gossipStorageState tells the others by gossip when the storage here fails, fills up, or is well again.
+// gossipStorageState publishes changes of this broker's storage state.
 func (b *Broker) gossipStorageState() error {
 	look := time.NewTicker(time.Second)
 	defer look.Stop()
@@ -48,24 +48,23 @@ func (b *Broker) gossipStorageState() error {
 		}
 		b.meta.State = state
 		if err := b.members.Update(b.meta); err != nil {
-			b.log.Warn("the state of this broker is not told to others", "state", state, "error", err)
+			b.log.Warn("failed to gossip the storage state", "state", state, "error", err)
 		}
 	}
 }
 
-// offlineFor is for how long a broker has given no sign of life; 0 while it is there. Everything that decides by it asks here.
+// offlineFor returns how long a broker has been offline, or 0. All liveness decisions use it.
 func (b *Broker) offlineFor(id storage.BrokerID) time.Duration { return b.presence.Absent(id) }
 
-// describeGossipGap says what is wrong with the gossip of this broker with another that is there; empty if nothing is.
+// describeGossipGap returns advice if a broker responds to RPCs but is missing from gossip, and otherwise "".
 func (b *Broker) describeGossipGap(id storage.BrokerID) string {
 	if id == b.self || b.members.Absent(id) == 0 || b.offlineFor(id) > 0 {
 		return ""
 	}
-	return "gossip with it, which answers calls: look at the gossip_keys and gossip ports of both sides"
+	return "gossip (the broker responds to RPCs): check gossip_keys and the gossip ports on both sides"
 }
 
-// gossipFault says why no other broker is seen by gossip, for people; empty if one is. It does not make a broker unready by itself: one that reaches
-// the others by calls serves as well as any, and if all were taken out of service for a key that one operator mistyped, the cluster would be down for advice.
+// gossipFault returns why gossip sees no other broker, or "". That alone does not make the broker unready: it still works over RPC, and a mistyped key must not take the cluster out of service.
 func (b *Broker) gossipFault() string {
 	if at := b.members.KeyMismatch(); at != "" {
 		return describeKeyMismatch(at)
@@ -73,7 +72,7 @@ func (b *Broker) gossipFault() string {
 	return ""
 }
 
-// listPlacementBrokers are the brokers as placement sees them.
+// listPlacementBrokers returns the registered brokers with their current health.
 func (b *Broker) listPlacementBrokers() []placement.Broker {
 	skewed, told := b.members.Skewed(maxSkew), map[storage.BrokerID]string{}
 	for _, m := range b.members.Members() {
@@ -82,7 +81,7 @@ func (b *Broker) listPlacementBrokers() []placement.Broker {
 	var out []placement.Broker
 	for _, r := range b.cp.CachedState().Brokers {
 		if r.Boot == 0 {
-			continue // admitted, and not there yet
+			continue // admitted, but never started
 		}
 		out = append(out, placement.Broker{
 			ID: r.ID, Attributes: r.Attributes, Absent: b.offlineFor(r.ID) > 0, Draining: r.State != root.BrokerActive, Skewed: skewed[r.ID],

@@ -48,7 +48,7 @@ func Recover(ctx context.Context, cfg Config, log *slog.Logger, lost []storage.B
 	defer func() { err = errors.Join(err, fs.Close()) }()
 	dir, err := datadir.Open(fs, rand.Reader)
 	if err != nil {
-		return out, fmt.Errorf("data folder %s: %w", cfg.Data, err)
+		return out, fmt.Errorf("data directory %s: %w", cfg.Data, err)
 	}
 	defer func() { err = errors.Join(err, dir.Close()) }()
 	m := dir.Marker()
@@ -57,7 +57,7 @@ func Recover(ctx context.Context, cfg Config, log *slog.Logger, lost []storage.B
 		return out, err
 	}
 	if id.Cluster, err = bootstrap.ParseClusterID(m.Cluster); err != nil || m.Founding || m.Joining {
-		return out, fmt.Errorf("data folder %s: its broker has never been a whole member of a cluster: %w", cfg.Data, storage.ErrDataDirRefused)
+		return out, fmt.Errorf("data directory %s: its broker never finished joining a cluster: %w", cfg.Data, storage.ErrDataDirRefused)
 	}
 	r := &recoverer{b: &Broker{cfg: cfg, fs: fs, dir: dir, log: log}}
 	var planErr error
@@ -163,11 +163,11 @@ func (r *recoverer) rebuildMetadata(found recovery.Report) (none recovery.Metada
 	return merged.Metadata, err
 }
 
-// restoreOwnership gives the files of a data folder that a recovery writes to the folder's owner: operators recover as root.
+// restoreOwnership gives all files to the owner of the data directory, because operators often recover as root.
 func restoreOwnership(dir string) error {
 	var st unix.Stat_t
 	if err := unix.Stat(dir, &st); err != nil {
-		return fmt.Errorf("data folder %s: %w", dir, err)
+		return fmt.Errorf("data directory %s: %w", dir, err)
 	}
 	if os.Geteuid() != 0 || st.Uid == 0 {
 		return nil

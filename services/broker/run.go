@@ -13,19 +13,16 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// refreshEvery is how often root is told the journal's last durable group, refreshFirst when for the first time: a copy made at the start is told from
-// the original from then on.
+// refreshEvery is how often the journal's last durable commit group is reported to the root group. The first report comes after refreshFirst, so that a clone taken at startup is soon detectable.
 const (
 	refreshEvery = 30 * time.Second
 	refreshFirst = 2 * time.Second
 )
 
-// Run serves until ctx ends, then drains: readiness off, streams ended with a reason, calls under way finished within the grace, what was
-// journaled written out. It returns nil after a drain, and the failure that ended it otherwise; storage.ErrNewerFormat means exit 78, ErrRestart that
-// the broker is to be opened again, ErrRemoved that it was decommissioned. A storage failure does not end it: reads go on.
+// Run serves until ctx is done and then shuts down: it fails readiness, ends streams, waits up to DrainGrace for requests, and checkpoints the journal. It returns nil after a graceful shutdown. storage.ErrNewerFormat means exit code 78, ErrRestart that the broker must be reopened, and ErrRemoved that it was decommissioned. After a storage failure, it continues to serve reads.
 func (b *Broker) Run(ctx context.Context) (err error) {
 	defer func() { err = errors.Join(err, b.close()) }()
-	// Three circles, ended from the outside in: first the calls, then what serves them, last the store.
+	// Shut down in this order: requests, services, store.
 	storeCtx, stopStore := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopStore()
 	storeDone := make(chan error, 1)
@@ -104,7 +101,7 @@ func (b *Broker) awaitStop(ctx context.Context, loopEnded <-chan struct{}) {
 	}
 }
 
-// handOver gives what this broker leads to others, while it still serves: at most half of the grace.
+// handOver moves primaries and Raft leaderships to other brokers, using at most half of DrainGrace.
 func (b *Broker) handOver(ctx context.Context) {
 	others := false
 	for _, o := range b.listPlacementBrokers() {
@@ -121,7 +118,7 @@ func (b *Broker) handOver(ctx context.Context) {
 	}
 }
 
-// refreshLoop tells root how far the journal is, so that a disk which is rolled back is noticed at the next start.
+// refreshLoop reports the journal position for rollback detection, and runs the periodic clock checks.
 func (b *Broker) refreshLoop(ctx context.Context) error {
 	due := time.NewTimer(refreshFirst)
 	defer due.Stop()
@@ -134,32 +131,32 @@ func (b *Broker) refreshLoop(ctx context.Context) error {
 		}
 		b.clock.WarnIfSteppedBack()
 		if err := b.dir.KeepSpare(); err != nil {
-			b.log.WarnContext(ctx, "no room is kept for a start on a full disk", "error", err)
+			b.log.WarnContext(ctx, "failed to reserve space for starting on a full disk", "error", err)
 		}
 		err := b.cp.Refresh(ctx, b.store.Stats().LastGroup)
 		switch {
 		case errors.Is(err, storage.ErrDataDirRefused):
 			return b.node.ExplainRejection(ctx, err) // another process has this identity: one of the two must stop
 		case err != nil && ctx.Err() == nil:
-			b.log.WarnContext(ctx, "journal group not reported", "error", err)
+			b.log.WarnContext(ctx, "failed to report the journal position", "error", err)
 			if err := b.node.CheckNotReplaced(ctx); err != nil {
 				return err
 			}
 			due.Reset(refreshFirst)
 		}
 		if err := b.clock.CompensateJump(ctx); err != nil && ctx.Err() == nil {
-			b.log.WarnContext(ctx, "the times of records are not corrected yet: nothing expires", "error", err)
+			b.log.WarnContext(ctx, "failed to correct timestamps after a clock jump; retention is suspended", "error", err)
 		}
 		if err := b.clock.SaveTime(); err != nil {
-			b.log.WarnContext(ctx, "time not noted in the folder", "error", err)
+			b.log.WarnContext(ctx, "failed to save the current time in the data directory", "error", err)
 		}
 	}
 }
 
 // describeKeyMismatch says why no other broker is seen by gossip.
 func describeKeyMismatch(at string) string {
-	return "no other broker is seen by gossip: gossip with " + at + " can't be read, as the gossip_keys of the two sides differ, or one has none"
+	return "gossip sees no other broker: messages from " + at + " cannot be decrypted, because gossip_keys differs or is missing on one side"
 }
 
-// ErrRemoved ends a broker that was decommissioned, once the cluster has removed it: nothing is wrong, and nothing is left to do.
+// ErrRemoved is returned by Run when a decommission has completed. It is not a failure.
 var ErrRemoved = reconciler.ErrRemoved

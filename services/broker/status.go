@@ -43,7 +43,7 @@ func (b *Broker) TopicNames() (out []string) {
 	return out
 }
 
-// States of a broker, as other brokers and people are told.
+// Storage states, as reported in gossip and the API.
 const (
 	stateServing  = "serving"
 	stateFailed   = "storage_failed"
@@ -52,7 +52,7 @@ const (
 	stateDegraded = "degraded"
 )
 
-// versionOf is the build of a broker that is there.
+// versionOf returns the version of an online broker, or "".
 func (b *Broker) versionOf(id storage.BrokerID) string {
 	for _, m := range b.members.Members() {
 		if m.ID == id {
@@ -62,7 +62,7 @@ func (b *Broker) versionOf(id storage.BrokerID) string {
 	return ""
 }
 
-// describeWaits is what a drain or decommission of a broker still waits for, and whether gossip with it does.
+// describeWaits returns a broker's decommission blockers, degradation and gossip problems, as text.
 func (b *Broker) describeWaits(r root.Broker) []string {
 	out := b.decommission.DescribeBlockers(r)
 	if reason := b.health.Reason(r.ID); reason != "" {
@@ -122,15 +122,15 @@ func (b *Broker) groupLags() []telemetry.GroupLag {
 func (b *Broker) readDiskSpace() (free, total uint64) {
 	free, total, err := b.fs.Space(".")
 	if err != nil {
-		b.log.Warn("cannot tell the free space", "error", err)
+		b.log.Warn("failed to read the free disk space", "error", err)
 	}
 	return free, total
 }
 
-// isAnyDiskFull reports whether one of this broker's disks was full when it was last looked at: that of the data folder, or that of the Raft log.
+// isAnyDiskFull reports whether the data disk or the Raft disk was full at its last check.
 func (b *Broker) isAnyDiskFull() bool { return b.raftFull.Load() || b.store.DiskFull() }
 
-// checkDiskFull looks now: who asks has just met it, perhaps.
+// checkDiskFull measures the free space now, and reports whether the data disk is full.
 func (b *Broker) checkDiskFull() bool {
 	b.store.CheckSpace()
 	return b.store.DiskFull()

@@ -19,7 +19,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// newTier makes the service of the object tier. What it needs of others it asks for when it runs.
+// newTier creates the tiered storage service. It uses the other services only once it runs.
 func (b *Broker) newTier() *tier.Service {
 	return tier.New(tier.Config{
 		Self: b.self, Cluster: b.cp.CachedState().Cluster, Bucket: b.cfg.Bucket, EphemeralAddress: strings.HasSuffix(b.cfg.RPC, ":0"), ProducerExpiry: b.cfg.ProducerExpiry, Grace: b.cfg.DeleteGrace,
@@ -57,7 +57,7 @@ func (b *Broker) expireGroups(ctx context.Context) {
 	}
 }
 
-// examineBucket is a bucket's first fault on one line, or nothing.
+// examineBucket returns the first problem of a bucket as one line, or "".
 func examineBucket(ctx context.Context, b objectstore.Bucket) string {
 	for _, f := range doctor.Brief(ctx, b) {
 		return f.Check + ": " + f.Text
@@ -66,7 +66,7 @@ func examineBucket(ctx context.Context, b objectstore.Bucket) string {
 }
 
 func (b *Broker) tierPolicy(t *metadata.Topic) tiering.Policy {
-	p, _ := b.cp.CachedPolicyOf(t) // that it cannot be told is in Tiers, too
+	p, _ := b.cp.CachedPolicyOf(t) // Tiers also reflects an unresolved policy
 	return tiersOf(p)
 }
 
@@ -76,7 +76,7 @@ func tiersOf(p root.Policy) tiering.Policy {
 	return out
 }
 
-// tierDisk is this broker's disk as the tiers need it.
+// tierDisk adapts the local store to tier.Disk.
 type tierDisk struct {
 	*rangelog.Store
 	b *Broker
@@ -96,7 +96,7 @@ func (c tierDisk) Drop(ctx context.Context, id storage.SegmentID) error {
 // Appended implements tier.Disk.
 func (c tierDisk) Appended() uint64 { return c.Stats().Appended }
 
-// Room implements tier.Disk: how many bytes the disk is short of three times its reserve. At one reserve writes are refused.
+// Room returns the bytes to free to reach three times the disk reserve. Writes are rejected at the reserve itself.
 func (c tierDisk) Room() uint64 { return c.SpaceShortfall(3) }
 
 // newClockGuard may be called as soon as the data directory is open. The guard uses the other services only once the broker runs.

@@ -40,13 +40,13 @@ func NewGuard(deps Deps) *Guard {
 	return &Guard{deps: deps, baseline: baseline{start: time.Now(), last: deps.Dir.Marker().Time}}
 }
 
-// baseline is what the broker remembers to tell whether its clock may be trusted.
+// baseline holds the reference times for detecting a jump.
 type baseline struct {
 	start time.Time    // with its monotonic reading
-	last  storage.Time // of the process before this one
+	last  storage.Time // last time saved by the previous process
 }
 
-// detectJump is by how much the clock was set since the start, or the broker was off before it, and what it told last before that. 0: not worth a word.
+// detectJump returns the size of a clock step since the start, or else of the downtime before it, and the last reading before that. It returns zeros for a jump within tiering.MaxSkew.
 func (c baseline) detectJump(now time.Time) (until storage.Time, by time.Duration) {
 	if by = c.measureStep(now); by.Abs() > tiering.MaxSkew {
 		return storage.Time(now.Add(-by).UnixNano()), by
@@ -57,12 +57,12 @@ func (c baseline) detectJump(now time.Time) (until storage.Time, by time.Duratio
 	return 0, 0
 }
 
-// measureStep is by how much the clock was set since the start.
+// measureStep returns how far the wall clock has moved against the monotonic clock since the start.
 func (c baseline) measureStep(now time.Time) time.Duration {
 	return now.Round(0).Sub(c.start.Round(0)) - now.Sub(c.start)
 }
 
-// Fault says why nothing may be expired or deleted by this broker's clock, or nothing.
+// Fault returns why the clock cannot be trusted for expiry, or "".
 func (g *Guard) Fault() string {
 	g.mu.Lock()
 	at := g.baseline
@@ -79,8 +79,7 @@ func (g *Guard) Fault() string {
 	return tiering.ClockFault(v)
 }
 
-// CompensateJump makes good what a jump of the clock did to the times of records, where no other broker has a clock to compare with: see retention.Service.Jumped. A clock that was set
-// back needs nothing here: times to come are corrected like those of any wrong clock.
+// CompensateJump shifts retention timestamps after a forward jump on a single broker, which has no peer to compare with. A backward jump needs no shift, because retention corrects future timestamps itself.
 func (g *Guard) CompensateJump(ctx context.Context) error {
 	g.mu.Lock()
 	at := g.baseline
@@ -95,25 +94,25 @@ func (g *Guard) CompensateJump(ctx context.Context) error {
 			return err
 		}
 	}
-	g.deps.Logger.InfoContext(ctx, "the clock has jumped, or the broker was off: records age as if it had not", "by", by.Round(time.Second))
+	g.deps.Logger.InfoContext(ctx, "the clock jumped or the broker was down; retention does not count this time", "by", by.Round(time.Second))
 	g.mu.Lock()
 	g.baseline = baseline{start: now}
 	g.mu.Unlock()
 	return g.SaveTime()
 }
 
-// WarnIfSteppedBack tells once that the clock was set back: the Raft transport tries a broker that it once could not reach again only when the clock has caught up with the time of that.
+// WarnIfSteppedBack logs once per backward step. The Raft transport retries an unreachable peer only after the clock has caught up again.
 func (g *Guard) WarnIfSteppedBack() {
 	g.mu.Lock()
 	by := -g.baseline.measureStep(time.Now())
 	g.mu.Unlock()
 	if by > tiering.MaxSkew && !g.warned && g.deps.Brokers() > 1 {
-		g.deps.Logger.Warn("the clock was set back: brokers that were unreachable once may stay so for as long; restart this broker", "by", by.Round(time.Second))
+		g.deps.Logger.Warn("the clock stepped backward, which can delay reconnecting to other brokers by as much; restart this broker", "by", by.Round(time.Second))
 	}
 	g.warned = by > tiering.MaxSkew
 }
 
-// SaveTime keeps the time in the folder, for the next start to compare with.
+// SaveTime writes the current time to the data directory for the next start, if the clock is trusted.
 func (g *Guard) SaveTime() error {
 	if g.Fault() != "" {
 		return nil

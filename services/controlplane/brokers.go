@@ -17,18 +17,17 @@ import (
 // Brokers manages the list of brokers and the feature level.
 type Brokers struct{ core *Core }
 
-// leaderlessElections is for how many election timeouts root must have had no leader before it is taken to have no quorum.
+// leaderlessElections is the number of election timeouts without a leader after which the root group is assumed to have no quorum.
 const leaderlessElections = 3
 
-// AdmitRequest is a broker that asks to join, as it describes itself.
+// AdmitRequest describes a broker that asks to join.
 type AdmitRequest struct {
 	Broker     storage.BrokerID
-	Nonce      metadata.Nonce    // zero: drawn here
+	Nonce      metadata.Nonce    // generated if zero
 	Addresses  map[string]string // "raft" is required
 	Attributes map[string]string
 	Level      storage.Level
-	// Boot, if it is above 0, has the start registered in the same go, as ControlPlane.Register there would do later: a broker that was there before opens its
-	// Raft log only then. JournalGroup and Start are those of Register and of its Identity.
+	// Boot, if positive, also registers this start, as Core.Register would. A returning broker opens its Raft log only after that. JournalGroup is as in Register, and Start as in Identity.
 	Boot         storage.Boot
 	JournalGroup uint64
 	Start        metadata.Nonce
@@ -38,16 +37,15 @@ type AdmitRequest struct {
 type Admission struct {
 	Cluster storage.ClusterID
 	Level   storage.Level
-	// Generation goes into Identity.Generation on every start that could ask.
+	// Generation is the value for Identity.Generation.
 	Generation uint32
-	// RaftAddresses are those of the other brokers, as they registered: a first address book.
+	// RaftAddresses holds the registered addresses of the other brokers.
 	RaftAddresses map[storage.BrokerID]string
 }
 
-// Admit lets a broker into the cluster and adds its replica of root's group. A broker asks before its first start, and, because it
-// may have been retired meanwhile, before each later one if anybody answers. Asking again changes nothing. It may be called on any
-// member. Errors: storage.ErrFolderRefused (the broker was removed, or its disk was cloned or rolled back), storage.ErrConflict (it does not understand the
-// cluster's level), storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable (at once if root has had no leader for a while), storage.ErrOutcomeUnknown.
+// Admit adds a broker to the cluster and to the root group. A broker requests that before every start, because it may have been removed meanwhile. Admit is idempotent and works on any member.
+//
+// Errors: storage.ErrDataDirRefused (the broker was removed, or its disk was cloned or rolled back), storage.ErrConflict (it does not support the feature level), storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable (immediately if the root group has long had no leader), storage.ErrOutcomeUnknown.
 func (c Brokers) Admit(ctx context.Context, req AdmitRequest) (Admission, error) {
 	a, err := c.admitBroker(ctx, req)
 	if err != nil {
@@ -58,16 +56,16 @@ func (c Brokers) Admit(ctx context.Context, req AdmitRequest) (Admission, error)
 
 func (c Brokers) admitBroker(ctx context.Context, req AdmitRequest) (Admission, error) {
 	if req.Addresses["raft"] == "" {
-		return Admission{}, fmt.Errorf("it names no raft address: %w", storage.ErrInvalid)
+		return Admission{}, fmt.Errorf("the request has no raft address: %w", storage.ErrInvalid)
 	}
 	if c.core.root.leader.Load() == 0 && time.Since(time.Unix(0, c.core.root.since.Load())) > leaderlessElections*c.core.cfg.ElectionTimeout {
-		return Admission{}, fmt.Errorf("the metadata's voters have no quorum: %w", storage.ErrUnavailable)
+		return Admission{}, fmt.Errorf("the root metadata group has no quorum: %w", storage.ErrUnavailable)
 	}
 	if err := c.core.fillNonce(&req.Nonce); err != nil {
 		return Admission{}, err
 	}
 	if l := c.core.root.state.Load().Level; req.Boot > 0 && req.Level < l {
-		return Admission{}, fmt.Errorf("the cluster is at level %d, the broker understands %d: %w", l, req.Level, storage.ErrNewerFormat)
+		return Admission{}, fmt.Errorf("the cluster is at feature level %d, but the broker supports only %d: %w", l, req.Level, storage.ErrNewerFormat)
 	}
 	commands := []root.Command{&root.AdmitBroker{ID: req.Broker, Nonce: req.Nonce, Addresses: req.Addresses,
 		Attributes: req.Attributes, AdvertisedLevel: req.Level, Time: c.core.now()}}
@@ -97,8 +95,7 @@ func (c Brokers) admitBroker(ctx context.Context, req AdmitRequest) (Admission, 
 	return a, nil
 }
 
-// addToRoot adds a broker's replica to root's group unless it is in it. Root's leader would do so as well; this way the broker may
-// start at once.
+// addToRoot adds a broker to the root group if necessary. The reconciler would too, but this lets the broker start immediately.
 func (c Brokers) addToRoot(ctx context.Context, b root.Broker) error {
 	ctx, cancel := c.core.host.Bounded(ctx)
 	defer cancel()
@@ -119,14 +116,12 @@ func (c Brokers) addToRoot(ctx context.Context, b root.Broker) error {
 			return nil
 		}
 		if !raft.Pause(ctx, err) {
-			return fmt.Errorf("add its replica of root: %w: %w", storage.ErrUnavailable, err)
+			return fmt.Errorf("add the broker to the root group: %w: %w", storage.ErrUnavailable, err)
 		}
 	}
 }
 
-// SetBrokerState changes what is to become of a broker. Setting the state that it has is a success. Errors: storage.ErrConflict
-// (draining and decommissioning exclude each other), storage.ErrFolderRefused (no such broker, or removed), storage.ErrUnavailable,
-// storage.ErrOutcomeUnknown.
+// SetBrokerState sets the administrative state of a broker. It is idempotent. Errors: storage.ErrConflict (draining and decommissioning exclude each other), storage.ErrDataDirRefused (unknown or removed broker), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Brokers) SetBrokerState(ctx context.Context, id storage.BrokerID, state root.BrokerState) error {
 	if err := c.setBrokerState(ctx, id, state); err != nil {
 		return fmt.Errorf("make broker %s %s: %w", id, state, err)
@@ -150,9 +145,7 @@ func (c Brokers) setBrokerState(ctx context.Context, id storage.BrokerID, state 
 	return c.core.applyRoot(ctx, &root.SetBrokerState{ID: id, ExpectVersion: b.StateVersion, To: state, Nonce: nonce})
 }
 
-// RemoveBroker takes a decommissioning broker out of the cluster for ever, once it is in no metadata group any more; its id is never taken again. Errors:
-// storage.ErrConflict (it is not decommissioning, the last, or still in a group), storage.ErrFolderRefused (no such broker), storage.ErrUnavailable (a group
-// does not answer), storage.ErrOutcomeUnknown.
+// RemoveBroker permanently removes a decommissioning broker that has left all Raft groups. Its id is never accepted again. Errors: storage.ErrConflict (not decommissioning, the last broker, or still in a group), storage.ErrDataDirRefused (unknown broker), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Brokers) RemoveBroker(ctx context.Context, id storage.BrokerID) error {
 	if err := c.removeBroker(ctx, id); err != nil {
 		return fmt.Errorf("remove broker %s: %w", id, err)
@@ -163,7 +156,7 @@ func (c Brokers) RemoveBroker(ctx context.Context, id storage.BrokerID) error {
 func (c Brokers) removeBroker(ctx context.Context, id storage.BrokerID) error {
 	groups := c.core.Reconciler.ReadAllMembers(ctx)
 	if all := c.core.listReplicas(); len(groups) < len(all) {
-		return fmt.Errorf("%d of %d metadata groups do not answer: %w", len(all)-len(groups), len(all), storage.ErrUnavailable)
+		return fmt.Errorf("%d of %d metadata groups are unavailable: %w", len(all)-len(groups), len(all), storage.ErrUnavailable)
 	}
 	if !voters.MayRemove(id, slices.Collect(maps.Values(groups))) {
 		return fmt.Errorf("it is still in metadata groups: %w", storage.ErrConflict)
@@ -171,9 +164,7 @@ func (c Brokers) removeBroker(ctx context.Context, id storage.BrokerID) error {
 	return c.core.applyRoot(ctx, &root.RemoveBroker{ID: id})
 }
 
-// RaiseLevel raises the cluster's level to to, which every broker, dead ones included, must have advertised. At that level already
-// is a success. Errors: storage.ErrConflict (some broker has not), storage.ErrInvalid, storage.ErrUnavailable,
-// storage.ErrOutcomeUnknown.
+// RaiseLevel raises the feature level. Every broker, even an offline one, must have advertised support. It is idempotent. Errors: storage.ErrConflict (a broker has not), storage.ErrInvalid, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Brokers) RaiseLevel(ctx context.Context, to storage.Level) error {
 	st, err := c.core.readRoot(ctx)
 	if err == nil {
@@ -183,12 +174,12 @@ func (c Brokers) RaiseLevel(ctx context.Context, to storage.Level) error {
 		}
 	}
 	if err != nil {
-		return fmt.Errorf("raise the level to %d: %w", to, err)
+		return fmt.Errorf("raise the feature level to %d: %w", to, err)
 	}
 	return nil
 }
 
-// ReadBrokers are all registered brokers by id, by a linearizable read of root. Errors: storage.ErrUnavailable.
+// ReadBrokers returns all registered brokers by id, with a linearizable read. Errors: storage.ErrUnavailable.
 func (c Brokers) ReadBrokers(ctx context.Context) ([]root.Broker, error) {
 	st, err := c.core.readRoot(ctx)
 	if err != nil {
@@ -197,7 +188,7 @@ func (c Brokers) ReadBrokers(ctx context.Context) ([]root.Broker, error) {
 	return st.Brokers, nil
 }
 
-// Refresh reports the last durable journal group to root; due every 30 s. storage.ErrFolderRefused: another process runs with this
+// Refresh reports the last durable journal group to root; due every 30 s. storage.ErrDataDirRefused: another process runs with this
 // broker's identity, or it was never registered; this one must stop serving.
 func (c Brokers) Refresh(ctx context.Context, journalGroup uint64) error {
 	if err := c.core.applyRoot(ctx, &root.RefreshBroker{ID: c.core.id.Broker, Boot: storage.Boot(c.core.boot.Load()), JournalGroup: journalGroup}); err != nil {

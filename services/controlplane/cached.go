@@ -11,8 +11,7 @@ import (
 // TopicCache looks up topics in the state that this broker has applied, which may be arbitrarily stale. A result never justifies a final error or a deletion; use Topics.ReadTopic for that.
 type TopicCache struct{ core *Core }
 
-// CachedTopic finds a topic by name in what this broker has applied, without a lock, an allocation or a message. False: not known
-// here, which does not mean that there is none; ask ReadTopic.
+// CachedTopic looks up a topic by name, without locking or allocating. A miss does not prove that the topic does not exist; use ReadTopic for that.
 func (c TopicCache) CachedTopic(name string) (*metadata.Topic, bool) {
 	r := c.core.routes.Load().find(name)
 	if r == nil {
@@ -45,7 +44,7 @@ func (c TopicCache) CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic, er
 	return nil, metadata.ErrNotApplied
 }
 
-// CachedTopics are the active topics of one vnode in what this broker has applied, by name.
+// CachedTopics returns the active topics of one metadata shard, by name.
 func (c TopicCache) CachedTopics(vnode uint32) []*metadata.Topic {
 	r := c.core.routes.Load().vnode(vnode)
 	if r == nil {
@@ -61,7 +60,7 @@ func (c TopicCache) CachedTopics(vnode uint32) []*metadata.Topic {
 	return out
 }
 
-// CachedDeleting are the topics of one vnode that wait for ForgetTopic, in what this broker has applied, by uid.
+// CachedDeleting returns the topics of one metadata shard that are waiting for ForgetTopic, by uid.
 func (c TopicCache) CachedDeleting(vnode uint32) []*metadata.Topic {
 	r := c.core.routes.Load().vnode(vnode)
 	if r == nil {
@@ -75,15 +74,14 @@ func (c TopicCache) CachedDeleting(vnode uint32) []*metadata.Topic {
 	return out
 }
 
-// Changed returns a channel that has a token after each change of the topic, until done is called.
+// Changed returns a channel that is signaled after each change of the topic, until done is called.
 func (c TopicCache) Changed(uid storage.TopicUID) (changed <-chan struct{}, done func()) {
 	return c.core.changes.Wait(uid)
 }
 
-// Await returns the topic as soon as until is true of it in the local view: at once, or after a change. Errors: ctx's; a stop's;
-// storage.ErrTopicNotFound when its deletion is recorded. A topic that is not applied here yet is waited for.
+// Await waits until the topic is in the cache and satisfies until. It fails if ctx is done or the control plane stops, and with storage.ErrTopicNotFound if the topic is deleted.
 func (c TopicCache) Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error) {
-	ch, done := c.core.changes.Wait(uid) // before the first look, so that no change falls between
+	ch, done := c.core.changes.Wait(uid) // subscribe first, so that no change is missed
 	defer done()
 	for {
 		if t, ok := c.CachedTopicByUID(uid); ok && until(t) {

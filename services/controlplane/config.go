@@ -20,27 +20,23 @@ import (
 
 // Config is the control plane's settings.
 type Config struct {
-	// Dir is the folder of the Raft log, snapshots and identity. It may lie on another volume than the data. Required.
+	// Dir holds the Raft log, snapshots and identity. It may be on a different volume than the data. Required.
 	Dir string
 	// RaftAddress is host:port of the Raft listener. Port 0 picks a free one; an empty host is 127.0.0.1. Default ":0".
 	RaftAddress string
 	// RaftAdvertise is host:port under which the others reach this broker. Default: the address that it listens on.
 	RaftAdvertise string
-	// InitialBrokers is how many brokers the founding list names: the first replication factor is the lower of it and 3. Only a
-	// founding reads it. Default 1.
+	// InitialBrokers is the number of founders. The initial replication factor is this or 3, whichever is lower. It applies only at bootstrap. Default 1.
 	InitialBrokers int
-	// ReplaceAfter is how long a broker must be away (Deps.Absent) before its part in metadata groups is given to another one; at
-	// least 1 s. Default 10 min.
+	// ReplaceAfter is how long a broker must be offline before it is replaced in the Raft groups; at least 1 s. Default 10 min.
 	ReplaceAfter time.Duration
-	// BalanceAfter is how long a group must have had the same members and leader before its leadership is moved to the voter that
-	// should have it, so that all brokers lead some; at least 1 s. Default 30 s.
+	// BalanceAfter is how long a group must be stable before its leadership moves to the preferred voter; at least 1 s. Default 30 s.
 	BalanceAfter time.Duration
-	// Vnodes is the number of metadata shards that a founding makes, 1 to 1024. Afterwards the recorded ring counts and this
-	// does not. Default 16.
+	// Vnodes is the number of metadata shards, 1 to 1024. It applies only at bootstrap. Default 16.
 	Vnodes int
 	// ElectionTimeout is how long a follower waits for its leader; 100 ms to 60 s. Default 1 s.
 	ElectionTimeout time.Duration
-	// SnapshotEntries is after how many applied commands a group writes a snapshot; at least 10. Default 10,000.
+	// SnapshotEntries is the number of applied commands between snapshots; at least 10. Default 10,000.
 	SnapshotEntries int
 	// CommandTimeout bounds one proposal or linearizable read if the caller's ctx has no nearer deadline. Default 5 s.
 	CommandTimeout time.Duration
@@ -79,7 +75,7 @@ func (c Config) raftConfig() raft.Config {
 		CommandTimeout: c.CommandTimeout}
 }
 
-// Validate reports every fault at once, each wrapping storage.ErrInvalid. Zero values stand for the defaults.
+// Validate reports all errors together, each wrapping storage.ErrInvalid. Zero values stand for the defaults.
 func (c Config) Validate() error {
 	c = c.withDefaults()
 	var faults []error
@@ -98,7 +94,7 @@ func (c Config) Validate() error {
 		}
 	}
 	if c.InitialBrokers < 1 || c.InitialBrokers > root.MaxBrokers {
-		fault("founding brokers %d: want 1 to %d", c.InitialBrokers, root.MaxBrokers)
+		fault("initial brokers %d: want 1 to %d", c.InitialBrokers, root.MaxBrokers)
 	}
 	if c.ReplaceAfter < time.Second {
 		fault("replace after %v: want at least 1s", c.ReplaceAfter)
@@ -121,20 +117,17 @@ func (c Config) Validate() error {
 	return errors.Join(faults...)
 }
 
-// Identity is who this broker is: what its marker file says.
+// Identity identifies this broker, according to its marker file.
 type Identity struct {
 	Cluster storage.ClusterID
 	Broker  storage.BrokerID
-	// Bootstrapping allows this start to found the cluster, or to finish a founding that a crash cut short. The marker must lose
-	// it once Register has returned: from then on a folder without its root group is refused and never founded anew.
+	// Bootstrapping allows this start to bootstrap the cluster, or to finish an interrupted bootstrap. Clear it in the marker once Register has returned, so that a directory without its root group is refused instead of bootstrapped again.
 	Bootstrapping bool
-	// Joining allows a folder that has never been used to join: the broker was admitted (Admit, on a member) and its replicas are
-	// made by the others' logs. The marker must lose it once Register has returned, as Founding.
+	// Joining allows an admitted broker to start with an empty directory and receive its replicas from the leaders. Clear it like Bootstrapping.
 	Joining bool
-	// Generation is what Admit answered on this start. Above what the folder holds, the broker was away for so long that its
-	// replicas were given away: the folder's are left behind and it joins with new ones. 0 where nobody could be asked.
+	// Generation is the value from Admit, or 0 if no peer responded. If it exceeds the directory's generation, the broker's replicas were replaced while it was offline, and it joins with new ones.
 	Generation uint32
-	// Start is the nonce under which a member has registered this start (AdmitRequest.Start). Zero: drawn here.
+	// Start is the nonce under which a peer registered this start. It is generated if zero.
 	Start metadata.Nonce
 }
 
@@ -144,11 +137,9 @@ func (id Identity) raftIdentity() raft.Identity {
 
 // Deps are the collaborators of a ControlPlane.
 type Deps struct {
-	// Logger takes what the control plane and its Raft library (Warn and above) say. The library has one log for the process, so
-	// its lines go to the logger of the ControlPlane opened last. Default: none.
+	// Logger also receives the Raft library's warnings and errors. The library has one global log, which goes to the ControlPlane opened last. Default: discard.
 	Logger *slog.Logger
-	// Addresses knows the other brokers. Where it does not know one, or is nil, the address from which the broker last spoke is
-	// taken, or the one it registered.
+	// Addresses resolves the other brokers. The fallback is the address of a broker's last message, and then its registered address.
 	Addresses raft.Addresses
 	// Alive reports whether a broker seems to run. It must not block. A suspicion only delays a change of a group's members.
 	// Default: all do.
@@ -156,12 +147,11 @@ type Deps struct {
 	// Impaired reports whether a broker, which may be this one, runs but should
 	// not lead a group. It must not block. Default: none is.
 	Impaired func(storage.BrokerID) bool
-	// Probe asks a broker for its replica of a group, before the group's members change: ControlPlane.Replica there answers. A boot of 0 without an error
-	// says that the broker runs, and its build can tell no more. ctx bounds it. Default: Alive is believed.
+	// Probe calls Reconciler.Replica on another broker before a membership change. A boot of 0 without an error means a running broker of an older version. Default: rely on Alive.
 	Probe func(ctx context.Context, b storage.BrokerID, group uint64, number uint32) (storage.Boot, error)
-	// Ask asks the other brokers of the cluster, all that this one ever knew, for its numbers: ControlPlane.Numbers there answers. Default: nobody is asked.
+	// Ask calls Reconciler.Numbers for this broker on all known peers. It is optional.
 	Ask func(ctx context.Context) (reconciler.Assignment, error)
-	// Absent is how long a broker has been away, 0 while it is there. It must not block. Default: none is ever away.
+	// Absent returns how long a broker has been offline, or 0. It must not block. Default: always 0.
 	Absent func(storage.BrokerID) time.Duration
 	// ChooseVoters picks n of the candidates, those that vote already included, for a Raft group. It must be deterministic.
 	// Default: rendezvous hashing, spread over the attribute "zone".
@@ -171,15 +161,15 @@ type Deps struct {
 	FenceTopic func(context.Context, *metadata.Topic) error
 	// Attributes of this broker, recorded at Register: "zone" -> "a".
 	Attributes map[string]string
-	// TLS secures the Raft port, each connection with the certificates of its time. Nil: plaintext.
+	// TLS secures the Raft port. Each new connection uses the current certificates. Nil means plaintext.
 	TLS rafttransport.Security
 	// Now is the clock that creation, deletion and seal times are read from. Default time.Now.
 	Now func() time.Time
 	// Rand is where uids and nonces come from. Default crypto/rand.
 	Rand io.Reader
-	// Level is the highest level that this process understands. Default storage.CurrentLevel.
+	// Level is the highest feature level that this process supports. Default storage.CurrentLevel.
 	Level storage.Level
-	// SaveLevel is told the cluster's level at each start, when it rises, and when something above Level is met. It makes the level durable where an older process looks first. Default: nobody is told.
+	// SaveLevel durably stores the feature level where an older version checks first. It is called at each start, when the level rises, and on encountering a level above Level. It is optional.
 	SaveLevel func(storage.Level) error
 }
 

@@ -12,8 +12,7 @@ import (
 // ConsumerGroups reads, changes and expires consumer groups.
 type ConsumerGroups struct{ core *Core }
 
-// ChangeGroup changes a consumer group and returns it with the effect; nil if there is none any more. A zero Time is filled here. Errors: those of the group
-// package, storage.ErrTopicNotFound, storage.ErrInvalid, storage.ErrTooLarge, *LevelError, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// ChangeGroup applies a change to a consumer group and returns the result, or nil if the group was deleted. A zero Time defaults to now. Errors: those of package group, storage.ErrTopicNotFound, storage.ErrInvalid, storage.ErrTooLarge, *LevelError, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c ConsumerGroups) ChangeGroup(ctx context.Context, change metadata.GroupChange) (*group.Group, error) {
 	if change.Time == 0 {
 		change.Time = c.core.now()
@@ -35,7 +34,7 @@ func (c ConsumerGroups) ChangeGroup(ctx context.Context, change metadata.GroupCh
 	if err != nil {
 		return nil, err
 	}
-	return r.view.Load().Group(metadata.GroupID{Topic: change.Topic, Name: change.Group}), nil // the replica that answered is this one
+	return r.view.Load().Group(metadata.GroupID{Topic: change.Topic, Name: change.Group}), nil // the local replica has applied the change
 }
 
 // ReadGroup reads a consumer group and its topic with a linearizable read. The group is nil if there is none. Errors as ReadTopic.
@@ -60,14 +59,14 @@ func (c ConsumerGroups) CachedGroup(id metadata.GroupID) *group.Group {
 	return nil
 }
 
-// NamedGroup is a consumer group with what it is called and reads.
+// NamedGroup is a consumer group with its name and topic.
 type NamedGroup struct {
 	Name  string
 	Topic *metadata.Topic
 	*group.Group
 }
 
-// ReadGroups lists up to limit groups of a topic by name, those after a name that have a prefix, with a linearizable read. Errors as ReadTopic.
+// ReadGroups returns up to limit consumer groups of a topic that have a prefix and sort after a name, with a linearizable read. Errors as ReadTopic.
 func (c ConsumerGroups) ReadGroups(ctx context.Context, topic, prefix, after string, limit int) (groups []NamedGroup, more bool, err error) {
 	v, t, err := c.core.readTopic(ctx, topic)
 	if err != nil {
@@ -95,7 +94,7 @@ func (c ConsumerGroups) CachedGroups(vnode uint32, yield func(NamedGroup) bool) 
 	})
 }
 
-// GroupChanged returns a channel that has a token after each change of a group, until done is called.
+// GroupChanged returns a channel that is signaled after each change of a consumer group, until done is called.
 func (c ConsumerGroups) GroupChanged(id metadata.GroupID) (changed <-chan struct{}, done func()) {
 	return c.core.groupChanges.Wait(id.Key())
 }

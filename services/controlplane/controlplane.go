@@ -52,12 +52,12 @@ type Core struct {
 	routes     atomic.Pointer[routing] // from the recorded ring; replaced when it changes
 	boot       atomic.Uint64           // 0: not registered
 	registered atomic.Bool             // Register has succeeded
-	start      metadata.Nonce          // of this start of the process: a repeated Register is the same intent
+	start      metadata.Nonce          // makes Register idempotent within this start
 
 	changes watch.Hub
-	// groupChanges are of consumer groups, by the key of each.
+	// groupChanges is keyed by metadata.GroupID.Key.
 	groupChanges watch.Hub
-	roots        watch.Signal // a token after each change of root's state
+	roots        watch.Signal // fired after each change of the root state
 
 	stopOnce sync.Once
 	stopped  chan struct{} // closed when a replica has stopped; then stopErr is set
@@ -67,18 +67,15 @@ type Core struct {
 	closed    chan struct{}
 }
 
-// Open starts the Raft host and root's own replica, and founds the cluster if id.Founding and there is none. It returns when root
-// answers. No vnode replica runs until Register.
+// Open starts the Raft host and the root replica, bootstraps the cluster if id allows and requires that, and waits until the root group is readable. The metadata shards start in Register.
 //
-// Errors: storage.ErrNewerFormat (a higher level was met here before: nothing was changed), storage.ErrFolderRefused (in use, of
-// another broker or cluster, or without the root group that it must have), storage.ErrInvalid (configuration),
-// storage.ErrUnavailable (root has no quorum).
+// Errors: storage.ErrNewerFormat (the directory has a higher feature level, and is unchanged), storage.ErrDataDirRefused (in use, owned by another broker or cluster, or missing its root group), storage.ErrInvalid (configuration), storage.ErrUnavailable (no root quorum).
 func Open(ctx context.Context, cfg Config, id Identity, deps Deps) (*ControlPlane, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("open control plane: %w", err)
 	}
 	if id.Broker == 0 || id.Cluster.IsZero() || id.Bootstrapping && id.Joining {
-		return nil, fmt.Errorf("open control plane: no broker or cluster id, or both founding and joining: %w", storage.ErrInvalid)
+		return nil, fmt.Errorf("open control plane: no broker or cluster id, or both bootstrapping and joining: %w", storage.ErrInvalid)
 	}
 	c := newControlPlane(cfg, id, deps)
 	var err error
@@ -86,7 +83,7 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps) (*ControlPlan
 	if err = c.fillNonce(&c.start); err != nil {
 		return nil, fmt.Errorf("open control plane: %w", err)
 	}
-	// First of all, and without writing a byte: is this folder from the future, or not ours?
+	// Check the directory's owner and feature level before writing anything.
 	fresh, err := raft.InspectFolder(c.cfg.Dir, id.raftIdentity(), c.deps.Level)
 	if err != nil {
 		return nil, fmt.Errorf("open control plane: %w", err)
@@ -105,7 +102,7 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps) (*ControlPlan
 	return c, nil
 }
 
-// ReadDirOwner says which cluster and broker the metadata in a folder is of; empty if there is none.
+// ReadDirOwner returns the cluster and broker that own a Raft directory, or "" if it is unused.
 func ReadDirOwner(dir string) (string, error) {
 	line, err := os.ReadFile(filepath.Join(dir, raft.IdentityFile))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -140,7 +137,7 @@ func newControlPlane(cfg Config, id Identity, deps Deps) *ControlPlane {
 	return cp
 }
 
-// raftEvents are what the library's calls lead to.
+// raftEvents returns the callbacks for the Raft host.
 func (c *Core) raftEvents() raft.Events {
 	return raft.Events{Leader: c.leaderChanged, Members: c.Reconciler.Invalidate, Deleted: c.Reconciler.OnReplicaRemoved, Recorded: c.registeredAddress,
 		Owner: func(replica uint64) (storage.BrokerID, bool) { return ownerOf(c.root.state.Load(), replica) }}
@@ -174,10 +171,7 @@ func (d Deps) withDefaults() Deps {
 	return d
 }
 
-// Run keeps the members of the Raft groups as they should be, and watches over the replicas. It returns nil when ctx ends or the
-// control plane is closed; storage.ErrNewerFormat when a replica has met a command, snapshot or cluster level above what this process
-// understands: it has stopped before it, every call fails from then on, and the process must end with exit code 78;
-// and reconciler.ErrRemoved when this broker was removed from the cluster.
+// Run reconciles the Raft groups and monitors the local replicas. It returns nil when ctx is done or after Close, and reconciler.ErrRemoved if this broker was removed. It returns storage.ErrNewerFormat if a replica stopped at an unsupported feature level. All calls then fail, and the process must exit with code 78.
 func (c *Core) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return c.Reconciler.Run(ctx) })
@@ -211,7 +205,7 @@ func (c *Core) Run(ctx context.Context) error {
 
 var errClosed = errors.New("closed")
 
-// Close stops the replicas and the Raft host. What was answered is durable already. Calls under way fail with storage.ErrClosed.
+// Close stops the replicas and the Raft host. Acknowledged commands are already durable. In-flight calls fail with storage.ErrClosed.
 func (c *Core) Close() error {
 	c.closeOnce.Do(func() {
 		close(c.closed)
@@ -226,7 +220,7 @@ func (c *Core) stop(err error) {
 		if errors.Is(err, storage.ErrNewerFormat) {
 			// So that the next start of this build refuses before it touches anything.
 			if werr := errors.Join(c.deps.SaveLevel(c.deps.Level+1), raft.WriteLevel(c.cfg.Dir, c.deps.Level+1)); werr != nil {
-				c.log.Warn("the level could not be recorded", "err", werr)
+				c.log.Warn("failed to save the feature level", "err", werr)
 			}
 		}
 		c.stopErr = err

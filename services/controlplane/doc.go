@@ -1,15 +1,10 @@
-// Package controlplane is the cluster's memory: which brokers, topics, ranges and segments there are. It runs Raft groups (root, and one per vnode of
-// the hash ring) on the library behind package raft. Their state machines are the pure packages root and metadata.
+// Package controlplane stores the cluster's metadata: brokers, policies, topics, ranges, segments and consumer groups. It runs a root Raft group and one Raft group per metadata shard (a vnode of the hash ring). Their state machines are the pure packages root and metadata.
 //
-// Every broker runs a replica of every group: three of them vote, the others follow as non-voting members. So what a broker reads is
-// in its own memory, and what it proposes goes to the leader by Raft itself. The leader of a group keeps its members as they should
-// be: package voters decides, membership.go carries it out. rejoin.go keeps this broker's own replicas, recover.go is for a lost majority.
+// Core routes, proposes and reads. Topics, Segments, Policies and the other clients build typed operations on it. Package reconciler maintains Raft membership, and package recovery handles a lost quorum.
 //
-// Goroutines: the Raft library's own run from Open to Close; Run owns the membership loop; everything else runs in callers'
-// goroutines and in the library's. Locks: the watch lists and the membership loop's notes have mutexes that are never held over I/O
-// or a callback. What is applied is published as an immutable view behind an atomic pointer, so cached reads take no lock.
+// Every broker has a replica of every group. Three are voters and the others are non-voting, so reads are local and Raft forwards proposals to the leader. Methods named Read… are linearizable. Methods named Cached… use an immutable, lock-free view that may be arbitrarily stale.
 //
-// What survives a crash: a command that was answered is in the synced Raft log of a quorum. A command without an answer may still
-// be applied; all are safe to propose again.
-// A disk error of the Raft log ends the process.
+// The Raft library's goroutines run from Open to Close, and Run owns all others. No mutex is held during I/O.
+//
+// An acknowledged command is fsynced in the Raft logs of a quorum. An unacknowledged one may still be applied, and every command is safe to retry. A disk error in the Raft log terminates the process.
 package controlplane

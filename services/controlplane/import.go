@@ -10,19 +10,17 @@ import (
 )
 
 const (
-	// importBytes is about how much one command of an import carries.
+	// importBytes is the approximate size of one import command.
 	importBytes = metadata.MaxCommandBytes / 2
-	// segmentBytes is about what a segment's record takes beside its bucket's URL.
+	// segmentBytes is the approximate size of a segment's metadata, without its bucket URL.
 	segmentBytes = 256
-	// positionBytes is about what a position of a group takes.
+	// positionBytes is the approximate size of a consumer group position.
 	positionBytes = 64
 )
 
-// ImportTopic brings a topic back: t as it will be, and its ranges with their segments. It is found by its name once all of it is durable. The same nonce
-// again goes on where it was broken off. Errors: storage.ErrTopicExists (name or uid are taken), storage.ErrConflict (it was deleted here, or another import was
-// begun), storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable, storage.ErrOutcomeUnknown, storage.ErrDiskFull.
+// ImportTopic restores a topic with its ranges and segments. Its name becomes visible once everything is durable. A retry with the same nonce resumes the import. Errors: storage.ErrTopicExists (the name or uid is taken), storage.ErrConflict (it was deleted here, or another import has started), storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable, storage.ErrOutcomeUnknown, storage.ErrDiskFull.
 //
-// Its consumer groups come with it, so that nobody can join one before it stands where it stood. One that cannot come keeps no topic away: refused is told of it.
+// Consumer groups are imported first, so that no consumer joins before the positions are restored. A rejected group is reported to refused and does not fail the import.
 func (c Topics) ImportTopic(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, groups []metadata.GroupChange, refused func(group string, why error)) (*metadata.Topic, error) {
 	err := c.checkDiskSpace()
 	if err == nil {

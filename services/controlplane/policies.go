@@ -9,23 +9,21 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Policies manages policies.
+// Policies creates, changes, looks up and deletes policies.
 type Policies struct{ core *Core }
 
-// PolicyUpdate is what UpdatePolicy changes; what is nil stays.
+// PolicyUpdate is the argument of UpdatePolicy. Nil settings are unchanged.
 type PolicyUpdate struct {
 	Name          string // empty: "default"
-	Create        bool   // there must be none of this name; else there must be one
-	ExpectVersion uint64 // 0: whichever is there now
+	Create        bool   // if set, the policy must not exist; otherwise it must
+	ExpectVersion uint64 // 0 matches any version
 	root.Settings
 	Unset []string // names of settings that are inherited from here on
-	// Nonce makes the same update, sent again, succeed without another effect while it is among the newest changes. Zero: one is drawn.
+	// Nonce makes a retry idempotent while the update is among the most recent changes. It is generated if zero.
 	Nonce metadata.Nonce
 }
 
-// UpdatePolicy creates or changes a policy and returns it as it is in effect. It is durable then. Errors: storage.ErrInvalid (with every fault),
-// storage.ErrPolicyNotFound, storage.ErrConflict (it exists already; ExpectVersion was not met; too few brokers), storage.ErrUnavailable,
-// storage.ErrOutcomeUnknown.
+// UpdatePolicy durably creates or changes a policy, and returns its effective values. Errors: storage.ErrInvalid (listing all problems), storage.ErrPolicyNotFound, storage.ErrConflict (it exists, the version differs, or there are too few brokers), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Policies) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.Policy, error) {
 	if u.Name == "" {
 		u.Name = root.DefaultPolicy
@@ -34,7 +32,7 @@ func (c Policies) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.Policy
 		return root.Policy{}, fmt.Errorf("update policy %.250q: nothing to change: %w", u.Name, storage.ErrInvalid)
 	}
 	cmd := &root.UpdatePolicy{Name: u.Name, Create: u.Create, Change: u.Settings, Unset: u.Unset, Nonce: u.Nonce}
-	if err := c.core.checkFeatureLevel(ctx, root.LevelOf(cmd)); err != nil { // before the state is asked, which does not know what is above it
+	if err := c.core.checkFeatureLevel(ctx, root.LevelOf(cmd)); err != nil { // first, because Try does not know newer settings
 		return root.Policy{}, fmt.Errorf("policy %.250q: %w", u.Name, err)
 	}
 	err := c.changePolicies(ctx, u.Name, u.ExpectVersion, func(st *root.State) (_ root.Command, err error) {
@@ -44,13 +42,13 @@ func (c Policies) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.Policy
 				return nil, err
 			}
 		}
-		_, res := st.Try(cmd) // a log entry has no place for numbers that make no sense at all
+		_, res := st.Try(cmd) // a log entry cannot encode out-of-range values
 		return cmd, rootError(res)
 	})
 	if err != nil {
 		return root.Policy{}, fmt.Errorf("%s policy %.250q: %w", map[bool]string{true: "create", false: "update"}[u.Create], u.Name, err)
 	}
-	p, _ := c.core.CachedState().PolicyOf(u.Name) // the replica that answered is this one, so its state holds the effect
+	p, _ := c.core.CachedState().PolicyOf(u.Name) // the local replica has applied the change
 	return p, nil
 }
 
@@ -72,9 +70,7 @@ func (c Policies) PreviewPolicy(ctx context.Context, u PolicyUpdate) (now, next 
 	return now, next, nil
 }
 
-// DeletePolicy deletes a policy. Topics that are bound to it keep the binding: nothing of them expires or moves from then on. Who they are, the
-// caller looks up before. Errors: storage.ErrPolicyNotFound, storage.ErrConflict (ExpectVersion was not met; it is "default"),
-// storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// DeletePolicy deletes a policy. Topics keep their binding to it, which suspends their retention and tiering, so the caller should check for them first. Errors: storage.ErrPolicyNotFound, storage.ErrConflict (the version differs, or it is "default"), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Policies) DeletePolicy(ctx context.Context, name string, expect uint64) error {
 	cmd := &root.DeletePolicy{Name: name}
 	err := c.changePolicies(ctx, name, expect, func(st *root.State) (_ root.Command, err error) {
@@ -90,8 +86,7 @@ func (c Policies) DeletePolicy(ctx context.Context, name string, expect uint64) 
 	return nil
 }
 
-// changePolicies proposes a change of one policy, which must be at version expect unless that is 0. The command is always on condition of the
-// version of all policies that was read just before: a proposal that is applied late must not undo a newer change.
+// changePolicies proposes a change of one policy, which must be at version expect unless that is 0. The command is always conditional on the global policy version, so that a delayed proposal cannot undo a newer change.
 func (c Policies) changePolicies(ctx context.Context, name string, expect uint64, command func(*root.State) (root.Command, error)) error {
 	ctx, cancel := c.core.host.Bounded(ctx)
 	defer cancel()
@@ -121,8 +116,7 @@ func (c Policies) changePolicies(ctx context.Context, name string, expect uint64
 // CachedPolicy is the policy "default" as last applied here. Its Version is 0 before the cluster is known.
 func (c Policies) CachedPolicy() root.Policy { return c.core.root.state.Load().Policy }
 
-// CachedPolicyOf is how a topic is kept, by the policy that it is bound to. Not resolved: there is none of that name. Then p has the sizes of "default" for
-// open segments, and nothing in it expires or moves anything.
+// CachedPolicyOf returns the effective policy of a topic. If that does not exist, resolved is false, and p has the segment limits of "default" with retention and tiering off.
 func (c Policies) CachedPolicyOf(t *metadata.Topic) (p root.Policy, resolved bool) {
 	return c.core.root.state.Load().PolicyOf(t.Policy)
 }

@@ -19,7 +19,7 @@ func (c *Core) propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, e
 	}
 	b, err := c.host.Propose(ctx, shard, cmd)
 	if c.Reconciler.IsRejoining(shard) && err == nil {
-		if _, rerr := c.read(ctx, shard); rerr != nil { // the caller goes on with what this broker has applied: it must hold the effect
+		if _, rerr := c.read(ctx, shard); rerr != nil { // the caller expects the cache to reflect the command
 			return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, rerr)
 		}
 	}
@@ -32,25 +32,24 @@ func (c *Core) propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, e
 	case errors.Is(err, storage.ErrOutcomeUnknown):
 		return nil, err
 	}
-	return nil, stopped // a stopped machine answers nothing
+	return nil, stopped // a stopped machine returns no result
 }
 
-// LevelError refuses what only a higher level of the cluster has. It is a storage.ErrConflict.
+// LevelError rejects an operation that needs a higher feature level. It wraps storage.ErrConflict.
 type LevelError struct {
 	Needs, Cluster storage.Level
 }
 
 // Error says what to do.
 func (e *LevelError) Error() string {
-	return fmt.Sprintf("this needs level %d, and the cluster is at level %d: once every broker runs a version that has it, raise the level with `malachi cluster level %d`",
+	return fmt.Sprintf("this needs feature level %d, but the cluster is at level %d: upgrade all brokers, then run `malachi cluster level %d`",
 		e.Needs, e.Cluster, e.Needs)
 }
 
-// Unwrap gives the kind.
+// Unwrap returns storage.ErrConflict.
 func (e *LevelError) Unwrap() error { return storage.ErrConflict }
 
-// checkFeatureLevel refuses a command of this level, as a LevelError, while the cluster is below: a replica that does not understand a log entry stops, and so would every broker of an
-// older build.
+// checkFeatureLevel returns a LevelError if the cluster is below a feature level. Proposing such a command would stop every broker that runs an older version.
 func (c *Core) checkFeatureLevel(ctx context.Context, needs storage.Level) error {
 	if needs <= max(c.root.state.Load().Level, storage.FirstLevel) {
 		return nil
@@ -109,11 +108,11 @@ func (c *Core) proposeVnode(ctx context.Context, r *vnodeReplica, cmd metadata.C
 	if err := c.checkFeatureLevel(ctx, metadata.LevelOf(cmd)); err != nil {
 		return metadata.Result{}, err
 	}
-	// The cluster's level is on record in root. A vnode is told of it by whoever has the next command for it.
+	// The root group holds the feature level. A shard adopts it before its next command.
 	if l := c.root.state.Load().Level; l > r.view.Load().Level() {
 		_, err := c.proposeToVnode(ctx, r, &metadata.AdoptLevel{Level: l}, rng)
-		if errors.Is(err, storage.ErrOutcomeUnknown) { // not of cmd, which was never proposed
-			err = fmt.Errorf("vnode %d was told of level %d and has not answered: %w", r.vnode, l, storage.ErrUnavailable)
+		if errors.Is(err, storage.ErrOutcomeUnknown) { // cmd itself was never proposed
+			err = fmt.Errorf("metadata shard %d did not confirm feature level %d: %w", r.vnode, l, storage.ErrUnavailable)
 		}
 		if err != nil {
 			return metadata.Result{}, err
@@ -150,7 +149,7 @@ func (c *Core) applyRangeCommand(ctx context.Context, name string, cmd metadata.
 	return res, commandError(res)
 }
 
-// commandError turns a refusal into the error of its kind.
+// commandError converts a rejected command's outcome to its sentinel error.
 func commandError(res metadata.Result) error {
 	var kind error
 	switch res.Outcome {
@@ -180,11 +179,11 @@ func commandError(res metadata.Result) error {
 	return fmt.Errorf("%s: %w", res.Detail, kind)
 }
 
-// NewNonce draws the nonce of one intent. Keep it on every retry of that intent.
+// NewNonce generates an idempotency nonce. Reuse it for every retry of the same operation.
 func (c *Core) NewNonce() (metadata.Nonce, error) {
 	var n metadata.Nonce
 	if _, err := io.ReadFull(c.deps.Rand, n[:]); err != nil {
-		return metadata.Nonce{}, fmt.Errorf("draw a nonce: %w", err)
+		return metadata.Nonce{}, fmt.Errorf("generate a nonce: %w", err)
 	}
 	return n, nil
 }

@@ -24,7 +24,7 @@ func (c *Core) readTopic(ctx context.Context, name string) (v *metadata.View, _ 
 		case metadata.OutcomeOK:
 			return v, t, nil
 		case metadata.OutcomeStaleRoute:
-			err = fmt.Errorf("vnode %d does not own it: %w", r.vnode, storage.ErrStaleRoute)
+			err = fmt.Errorf("metadata shard %d does not own it: %w", r.vnode, storage.ErrStaleRoute)
 		default:
 			err = storage.ErrTopicNotFound
 		}
@@ -54,16 +54,16 @@ func (c *Core) ReadAll(ctx context.Context) (*metadata.Catalog, error) {
 func (c *Core) ReadVnode(ctx context.Context, vnode uint32) (*metadata.View, error) {
 	r := c.routes.Load().vnode(vnode)
 	if r == nil || !r.started.Load() {
-		return nil, fmt.Errorf("vnode %d is not running here: %w", vnode, storage.ErrUnavailable)
+		return nil, fmt.Errorf("metadata shard %d is not running here: %w", vnode, storage.ErrUnavailable)
 	}
 	v, err := c.readVnode(ctx, r)
 	if err != nil {
-		return nil, fmt.Errorf("vnode %d: %w", vnode, err)
+		return nil, fmt.Errorf("metadata shard %d: %w", vnode, err)
 	}
 	return v, nil
 }
 
-// ReadState is root's state by a linearizable read: what was answered before this call is seen. Errors: storage.ErrUnavailable.
+// ReadState returns the root state with a linearizable read. Errors: storage.ErrUnavailable.
 func (c *Core) ReadState(ctx context.Context) (*root.State, error) {
 	st, err := c.readRoot(ctx)
 	if err != nil {
@@ -111,7 +111,7 @@ func (c *Core) read(ctx context.Context, shard uint64) (any, error) {
 // Watch begins to collect changes of all topics of this broker's vnodes. The first Take says All. Close it when done.
 func (c *Core) Watch() *watch.Watcher { return c.changes.Watch() }
 
-// notifyAllWatchers wakes everybody who waits for a topic or a group.
+// notifyAllWatchers wakes all watchers of topics and consumer groups.
 func (c *Core) notifyAllWatchers() {
 	c.changes.PublishAll()
 	c.groupChanges.PublishAll()

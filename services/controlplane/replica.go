@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// rootReplica is root's machine. The library calls it from one goroutine at a time, except Lookup and SaveSnapshot.
+// rootReplica is this broker's replica of the root group.
 type rootReplica struct {
 	raft.Slot[root.State]
 	c       *Core
@@ -28,7 +28,7 @@ func (r *rootReplica) create(uint64, uint64) sm.IConcurrentStateMachine {
 	return r.Adapt(rootApplier{root.New(r.c.deps.Level), r}, r.c.stop, r.c.checkRunning)
 }
 
-// publish makes a state the one that everybody reads.
+// publish makes a state visible to cached reads, and updates the routing.
 func (r *rootReplica) publish(st *root.State) {
 	old := r.state.Swap(st)
 	if old == st {
@@ -40,16 +40,16 @@ func (r *rootReplica) publish(st *root.State) {
 	r.c.roots.Fire()
 }
 
-// saveFeatureLevel records the cluster's level in the folder, so that a build that does not know it refuses the folder.
+// saveFeatureLevel writes a changed feature level to disk, so that an older version refuses the directory.
 func (r *rootReplica) saveFeatureLevel(before, st *root.State) {
 	if st.Level > 0 && st.Level != before.Level {
 		if err := errors.Join(r.c.deps.SaveLevel(st.Level), raft.WriteLevel(r.c.cfg.Dir, st.Level)); err != nil {
-			r.c.log.Warn("the level could not be recorded", "err", err)
+			r.c.log.Warn("failed to save the feature level", "err", err)
 		}
 	}
 }
 
-// vnodeReplica is the machine of one vnode. Every broker has one of each.
+// vnodeReplica is this broker's replica of one metadata shard.
 type vnodeReplica struct {
 	raft.Slot[metadata.View]
 	c     *Core
@@ -59,7 +59,7 @@ type vnodeReplica struct {
 	view    atomic.Pointer[metadata.View]
 	started atomic.Bool
 	stale   atomic.Bool   // the last probe of its leader failed, and no read has succeeded since
-	settled atomic.Bool   // it has answered once since the start
+	settled atomic.Bool   // a read has succeeded since the start
 	leader  atomic.Uint64 // replica id; 0: none is known
 }
 

@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// routing is the recorded ring, ready to be searched. It is immutable; the replicas in it live on when it is replaced.
+// routing is an immutable index of the hash ring. Its replicas outlive it.
 type routing struct {
 	version uint64
 	arcs    []route // by first hash; together they cover the ring
@@ -25,7 +25,7 @@ type route struct {
 	vnode *vnodeReplica
 }
 
-// newRouting makes the routing of a state, keeping the replicas that there are.
+// newRouting builds the routing for a state, reusing the existing replicas.
 func (c *Core) newRouting(st *root.State) *routing {
 	old := c.routes.Load()
 	rt := &routing{version: st.Ring.Version}
@@ -81,7 +81,7 @@ func (rt *routing) vnode(v uint32) *vnodeReplica {
 	return nil
 }
 
-// Vnodes are all vnodes of the recorded ring, by id.
+// Vnodes returns the ids of all metadata shards in order.
 func (c *Core) Vnodes() []uint32 {
 	var out []uint32
 	for _, r := range c.routes.Load().vnodes {
@@ -90,14 +90,13 @@ func (c *Core) Vnodes() []uint32 {
 	return out
 }
 
-// Leader reports whether this broker leads the vnode's group, as far as it knows: whoever acts on it must still have its commands
-// answered. A change of leadership wakes every Watcher with All.
+// Leader reports whether this broker believes that it leads a shard. That may be stale; only a committed command is authoritative. A leader change wakes every Watcher with All.
 func (c *Core) Leader(vnode uint32) bool {
 	r := c.routes.Load().vnode(vnode)
 	return r != nil && c.isLocalReplica(r.leader.Load())
 }
 
-// LeaderOf is the broker that leads a vnode's group, its coordinator, as far as this one knows; false while none is known.
+// LeaderOf returns the last known leader of a shard, which coordinates its topics.
 func (c *Core) LeaderOf(vnode uint32) (storage.BrokerID, bool) {
 	r := c.routes.Load().vnode(vnode)
 	if r == nil {
@@ -112,7 +111,7 @@ func (c *Core) isLocalReplica(replica uint64) bool {
 	return ok
 }
 
-// brokerOf is whose replica this is, by what root has recorded.
+// brokerOf returns the broker of a Raft replica id, from the cached state.
 func (c *Core) brokerOf(replica uint64) (storage.BrokerID, bool) {
 	if c.isLocalReplica(replica) {
 		return c.id.Broker, true
@@ -120,7 +119,7 @@ func (c *Core) brokerOf(replica uint64) (storage.BrokerID, bool) {
 	return ownerOf(c.root.state.Load(), replica)
 }
 
-// ownerOf is whose replica a Raft id is, by what root has recorded.
+// ownerOf returns the current or removed broker that a Raft replica id belongs to.
 func ownerOf(st *root.State, id uint64) (storage.BrokerID, bool) {
 	at := func(i int, found bool, n int, broker func(int) storage.BrokerID) (storage.BrokerID, bool) {
 		if !found {
@@ -180,12 +179,12 @@ func (c *Core) leaderChanged(shard, leader uint64) {
 func (c *Core) findShard(name string) (*vnodeReplica, error) {
 	r := c.routes.Load().find(name)
 	if r == nil || !r.started.Load() {
-		return nil, fmt.Errorf("the vnode of this name is not running here: %w", storage.ErrUnavailable)
+		return nil, fmt.Errorf("the topic's metadata shard is not running here: %w", storage.ErrUnavailable)
 	}
 	return r, nil
 }
 
-// listReplicas are the groups that run here: root, then the vnodes.
+// listReplicas returns the running local replicas, root first.
 func (c *Core) listReplicas() []raft.LocalReplica {
 	var out []raft.LocalReplica
 	if c.root.started.Load() {

@@ -25,16 +25,14 @@ func (c Segments) OpenSegment(ctx context.Context, cmd metadata.OpenSegment) (*m
 	return res.Segment, nil
 }
 
-// Sealed is what SealSegment found recorded.
+// Sealed is the result of SealSegment.
 type Sealed struct {
-	Segment *metadata.Segment // with its end; nil only where an error other than storage.ErrConflict came back
+	Segment *metadata.Segment // nil only with an error other than storage.ErrConflict
 	Next    *metadata.Segment // the segment opened by the same command; nil if none was asked for or it could not be opened
-	Already bool              // an earlier copy of this very command had recorded it
+	Already bool              // an earlier attempt of this command had succeeded
 }
 
-// SealSegment records the end of a segment for ever. Only a pass may call it. The caller fills Nonce and keeps it on retries; zero
-// Times are filled here. With storage.ErrConflict the Segment is what someone else recorded, and that is the end. Other errors as
-// OpenSegment.
+// SealSegment permanently sets the end of a segment. Only the seal protocol may call it. The caller sets Nonce and reuses it on retries; zero times default to now. With storage.ErrConflict, the result holds the seal that won. Other errors as OpenSegment.
 func (c Segments) SealSegment(ctx context.Context, cmd metadata.SealSegment) (Sealed, error) {
 	if cmd.Time == 0 {
 		cmd.Time = c.core.now()
@@ -52,9 +50,7 @@ func (c Segments) SealSegment(ctx context.Context, cmd metadata.SealSegment) (Se
 	return s, nil
 }
 
-// UpdateReplicas makes one step of a change of who holds copies of a sealed segment, and returns the segment as recorded. With
-// storage.ErrConflict (the replicas have changed, or the step does not fit: re-read) the segment is what is recorded. Other errors
-// as OpenSegment.
+// UpdateReplicas applies one change to the replica set of a sealed segment, and returns the segment. With storage.ErrConflict (the set has changed, or the change does not apply), it returns the current segment. Other errors as OpenSegment.
 func (c Segments) UpdateReplicas(ctx context.Context, cmd metadata.UpdateReplicas) (*metadata.Segment, error) {
 	res, err := c.core.applyRangeCommand(ctx, cmd.TopicName, &cmd, cmd.Segment.Range)
 	if err != nil {
@@ -63,8 +59,7 @@ func (c Segments) UpdateReplicas(ctx context.Context, cmd metadata.UpdateReplica
 	return res.Segment, nil
 }
 
-// ResolveSegment records that a sealed segment has lost everything from an offset on, by an operator's order. The caller fills Nonce
-// and keeps it on retries; a zero Time is filled here. Errors as UpdateReplicas.
+// ResolveSegment records data loss in a sealed segment that an operator has accepted. The caller sets Nonce and reuses it on retries; a zero Time defaults to now. Errors as UpdateReplicas.
 func (c Segments) ResolveSegment(ctx context.Context, cmd metadata.ResolveSegment) (*metadata.Segment, error) {
 	if cmd.Time == 0 {
 		cmd.Time = c.core.now()

@@ -15,7 +15,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// openRoot starts root's replica and founds the cluster where that is due.
+// openRoot starts the root replica, and bootstraps the cluster if necessary.
 func (c *Core) openRoot(ctx context.Context) error {
 	if err := c.host.Start(raft.RootShard, c.id.Bootstrapping, c.id.Bootstrapping, c.root.create); err != nil {
 		return fmt.Errorf("start root: %w", err)
@@ -32,13 +32,13 @@ func (c *Core) openRoot(ctx context.Context) error {
 		}
 	}
 	if st.Cluster != c.id.Cluster {
-		return fmt.Errorf("the folder belongs to cluster %s, not %s: %w", st.Cluster, c.id.Cluster, storage.ErrDataDirRefused)
+		return fmt.Errorf("the Raft directory belongs to cluster %s, not %s: %w", st.Cluster, c.id.Cluster, storage.ErrDataDirRefused)
 	}
 	if st.WasRemoved(c.id.Broker) {
 		return fmt.Errorf("broker %s was removed from the cluster: %w", c.id.Broker, storage.ErrDataDirRefused)
 	}
 	if n := len(st.Ring.Vnodes); n != c.cfg.Vnodes {
-		c.log.InfoContext(ctx, "the recorded ring counts, not the configuration", "recorded_vnodes", n, "configured_vnodes", c.cfg.Vnodes)
+		c.log.InfoContext(ctx, "ignoring the vnodes setting, which applies only at bootstrap", "recorded_vnodes", n, "configured_vnodes", c.cfg.Vnodes)
 	}
 	return nil
 }
@@ -71,7 +71,7 @@ func (c *Core) retryUntilQuorum(ctx context.Context, group string, read func() e
 
 func (c *Core) bootstrapCluster(ctx context.Context) (*root.State, error) {
 	if !c.id.Bootstrapping {
-		return nil, fmt.Errorf("root knows no cluster, and this start may not found one: %w", storage.ErrDataDirRefused)
+		return nil, fmt.Errorf("the root group has no cluster, and this start may not bootstrap one: %w", storage.ErrDataDirRefused)
 	}
 	nonce, err := c.NewNonce()
 	if err != nil {
@@ -80,20 +80,20 @@ func (c *Core) bootstrapCluster(ctx context.Context) (*root.State, error) {
 	res, err := c.proposeRoot(ctx, &root.Found{Cluster: c.id.Cluster, Vnodes: c.cfg.Vnodes, Broker: c.id.Broker, Level: c.deps.Level,
 		Nonce: nonce, Brokers: c.initialBrokerCount()})
 	if err != nil {
-		return nil, fmt.Errorf("found the cluster: %w", err)
+		return nil, fmt.Errorf("bootstrap the cluster: %w", err)
 	}
 	if res.Outcome != root.OutcomeOK {
-		return nil, fmt.Errorf("found the cluster: %s: %w", res.Detail, storage.ErrDataDirRefused)
+		return nil, fmt.Errorf("bootstrap the cluster: %s: %w", res.Detail, storage.ErrDataDirRefused)
 	}
 	st, err := c.readRoot(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("read root: %w", err)
 	}
-	c.log.InfoContext(ctx, "cluster founded", "cluster", c.id.Cluster, "broker", c.id.Broker, "vnodes", len(st.Ring.Vnodes))
+	c.log.InfoContext(ctx, "cluster bootstrapped", "cluster", c.id.Cluster, "broker", c.id.Broker, "vnodes", len(st.Ring.Vnodes))
 	return st, nil
 }
 
-// initialBrokerCount is 0 for one, which is what a log of before there were more says.
+// initialBrokerCount encodes a single broker as 0, for compatibility with older logs.
 func (c *Core) initialBrokerCount() int {
 	if c.cfg.InitialBrokers == 1 {
 		return 0
@@ -101,13 +101,9 @@ func (c *Core) initialBrokerCount() int {
 	return c.cfg.InitialBrokers
 }
 
-// Register announces this start of the broker to root, then starts this broker's replicas of all vnodes, and returns when each answers; one whose group
-// has no quorum is left to Run after a while, and keeps nothing but its own topics away. boot
-// must have been raised and synced on the broker's disk before; journalGroup is the last durable group of its journal; addresses
-// ("api", "ops", "rpc") are for others to find it. It may be called again after an error that is not final.
+// Register registers this start with the root group, starts the local replicas of all shards, and waits until they are readable. A shard without a quorum is left to Run after a timeout, and affects only its own topics. boot must already be incremented and fsynced. journalGroup is the journal's last durable commit group, and addresses are the advertised ones. Register may be retried after a temporary error.
 //
-// Errors: storage.ErrFolderRefused (root knows a higher boot or journal group of this broker, so its disk was cloned or rolled back;
-// or a vnode's replica is missing), storage.ErrUnavailable, storage.ErrOutcomeUnknown, storage.ErrNewerFormat.
+// Errors: storage.ErrDataDirRefused (the disk was cloned or rolled back, or a shard's replica is missing), storage.ErrUnavailable, storage.ErrOutcomeUnknown, storage.ErrNewerFormat.
 func (c *Core) Register(ctx context.Context, boot storage.Boot, journalGroup uint64, addresses map[string]string) error {
 	all := map[string]string{"raft": c.host.Address}
 	for k, v := range addresses {
@@ -119,7 +115,7 @@ func (c *Core) Register(ctx context.Context, boot storage.Boot, journalGroup uin
 		err := c.retryUntilQuorum(ctx, "root", func() error {
 			res, err := c.proposeRoot(ctx, register)
 			if errors.Is(err, storage.ErrOutcomeUnknown) {
-				return fmt.Errorf("%w: %w", storage.ErrUnavailable, err) // the same again is the same intent
+				return fmt.Errorf("%w: %w", storage.ErrUnavailable, err) // the command is idempotent
 			}
 			if err != nil {
 				return err
@@ -138,7 +134,7 @@ func (c *Core) Register(ctx context.Context, boot storage.Boot, journalGroup uin
 	return nil
 }
 
-// becomeReady tells root that all replicas have caught up. In this order: once root knows, leaders of an older build may give one of them a vote.
+// becomeReady marks the replicas as complete on disk and then in the root group. The order matters: once the root group knows, a leader of an older version may make them voters.
 func (c *Core) becomeReady(ctx context.Context) error {
 	b, known := c.root.state.Load().Broker(c.id.Broker)
 	if !known || b.Ready() {
@@ -153,7 +149,7 @@ func (c *Core) becomeReady(ctx context.Context) error {
 	return c.applyRoot(ctx, &root.BrokerReady{ID: c.id.Broker, Boot: storage.Boot(c.boot.Load()), Generation: b.Generation})
 }
 
-// startVnodes starts the replicas of all vnodes, and waits for each to answer, for as long as a group needs to find a leader.
+// startVnodes starts the replicas of all shards, and waits up to startupElections for them.
 func (c *Core) startVnodes(ctx context.Context) error {
 	st := c.root.state.Load()
 	rt := c.routes.Load()
@@ -164,7 +160,7 @@ func (c *Core) startVnodes(ctx context.Context) error {
 		}
 		founded := !rec.Confirmed && slices.Contains(rec.Members, c.id.Broker)
 		if err := c.host.Start(r.shard, founded, len(st.Brokers) <= 1, r.create); err != nil {
-			return fmt.Errorf("start vnode %d: %w", rec.ID, err)
+			return fmt.Errorf("start metadata shard %d: %w", rec.ID, err)
 		}
 		r.started.Store(true)
 		c.Reconciler.Invalidate(r.shard)
@@ -172,13 +168,13 @@ func (c *Core) startVnodes(ctx context.Context) error {
 	c.Reconciler.RefreshSnapshots(ctx)
 	err := c.Reconciler.WithRejoin(ctx, func(ctx context.Context) error {
 		patience, cancel := ctx, context.CancelFunc(func() {})
-		if !c.id.Bootstrapping { // a founding is whole, or goes on at the next start
+		if !c.id.Bootstrapping { // a bootstrap must complete, or resume at the next start
 			patience, cancel = context.WithTimeout(ctx, startupElections*c.cfg.ElectionTimeout)
 		}
 		defer cancel()
 		err := c.awaitVnodes(patience)
 		if patience.Err() != nil && ctx.Err() == nil {
-			c.log.WarnContext(ctx, "metadata groups without a quorum: their topics can't be used until it is back", "err", err)
+			c.log.WarnContext(ctx, "some metadata groups have no quorum; their topics are unavailable", "err", err)
 			return nil
 		}
 		return err
@@ -186,10 +182,10 @@ func (c *Core) startVnodes(ctx context.Context) error {
 	return err
 }
 
-// startupElections is for how many election timeouts a start waits for groups that don't answer.
+// startupElections is how many election timeouts a start waits for shards without a quorum.
 const startupElections = 10
 
-// awaitVnodes waits until the replicas of all vnodes answer, all at once, and tells root.
+// awaitVnodes waits until all shards are readable, and then reports this broker as ready.
 func (c *Core) awaitVnodes(ctx context.Context) error {
 	st := c.root.state.Load()
 	g, all := errgroup.WithContext(ctx)
@@ -200,7 +196,7 @@ func (c *Core) awaitVnodes(ctx context.Context) error {
 		}
 		g.Go(func() error {
 			if err := c.awaitVnode(all, st, st.Ring.Vnodes[i], r); err != nil {
-				return fmt.Errorf("vnode %d: %w", r.vnode, err)
+				return fmt.Errorf("metadata shard %d: %w", r.vnode, err)
 			}
 			r.settled.Store(true)
 			return nil
@@ -228,7 +224,7 @@ func (c *Core) awaitVnode(ctx context.Context, st *root.State, rec root.Vnode, r
 			return err
 		}
 		if res.Outcome != metadata.OutcomeOK {
-			return fmt.Errorf("give it its arcs: %s: %w", res.Detail, storage.ErrDataDirRefused)
+			return fmt.Errorf("initialize the shard: %s: %w", res.Detail, storage.ErrDataDirRefused)
 		}
 	}
 	if rec.Confirmed {
@@ -237,7 +233,7 @@ func (c *Core) awaitVnode(ctx context.Context, st *root.State, rec root.Vnode, r
 	return c.applyRoot(ctx, &root.ConfirmVnode{Vnode: rec.ID})
 }
 
-// awaitVnodesLoop goes on where Register has left groups without a quorum.
+// awaitVnodesLoop keeps waiting for the shards that had no quorum during Register.
 func (c *Core) awaitVnodesLoop(ctx context.Context) error {
 	t := time.NewTicker(time.Second)
 	defer t.Stop()
@@ -253,7 +249,7 @@ func (c *Core) awaitVnodesLoop(ctx context.Context) error {
 			continue
 		}
 		if err := c.awaitVnodes(ctx); err != nil && ctx.Err() == nil && c.checkRunning() == nil {
-			c.log.WarnContext(ctx, "not every replica of the metadata is complete; trying again", "err", err)
+			c.log.WarnContext(ctx, "some metadata replicas have not caught up; will retry", "err", err)
 		}
 	}
 }

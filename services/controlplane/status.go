@@ -7,7 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Status is a picture of the control plane for people and readiness.
+// Status is a snapshot of the control plane for status output and readiness.
 type Status struct {
 	Cluster     storage.ClusterID
 	Level       storage.Level // of the cluster
@@ -15,11 +15,11 @@ type Status struct {
 	RaftAddress string
 	Boot        storage.Boot // registered; 0 before
 	Vnodes      []VnodeStatus
-	// Leaderless counts the vnodes that have no leader that this broker reaches, or have never had a state.
+	// Leaderless counts the shards that are uninitialized or have no reachable leader.
 	Leaderless int
-	// Ready: registered, nothing has stopped, and some vnode serves.
+	// Ready means that the broker is registered and running, and at least one shard is available.
 	Ready bool
-	// Full: the disk of the Raft log has no space but what is kept for it, or not even that.
+	// Full means that the Raft log's disk is down to its reserve, or below.
 	Full bool
 	// Err is why the control plane has stopped, or nil.
 	Err error
@@ -36,7 +36,7 @@ type VnodeStatus struct {
 	Deleting  int
 }
 
-// Status reads memory only.
+// Status returns the current status without any I/O.
 func (c *Core) Status() Status {
 	st := c.root.state.Load()
 	s := Status{Cluster: st.Cluster, Level: st.Level, RingVersion: st.Ring.Version, RaftAddress: c.host.Address,
@@ -64,11 +64,11 @@ type RaftGroupStatus struct {
 	Voters    []storage.BrokerID
 	NonVoting []storage.BrokerID
 	Applied   uint64 // index of the last entry that is applied here
-	// Waits is what the next change of its members waits for, where this broker leads it and one is due.
+	// Waits is what a pending membership change is waiting for. Only the leader knows it.
 	Waits string
 }
 
-// RaftGroups are root's group and then those of the vnodes, from memory.
+// RaftGroups returns the cached status of the root group and then of each shard.
 func (c *Core) RaftGroups() []RaftGroupStatus {
 	var out []RaftGroupStatus
 	for _, r := range c.listReplicas() {

@@ -14,9 +14,7 @@ import (
 // Tiering manages the metadata of tiered storage.
 type Tiering struct{ core *Core }
 
-// Tier proposes a command of the object tier and returns what is recorded of its segment then; nil for commands on ranges. Errors: storage.ErrConflict (the
-// record has changed, or a fact refuses it: re-read), storage.ErrTopicNotFound, storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable,
-// storage.ErrOutcomeUnknown.
+// Tier proposes a tiering command and returns the resulting segment, or nil for a command on a range. Errors: storage.ErrConflict (reread the topic), storage.ErrTopicNotFound, storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Tiering) Tier(ctx context.Context, cmd metadata.TierCommand) (*metadata.Segment, error) {
 	name, r := cmd.Of()
 	res, err := c.core.applyRangeCommand(ctx, name, cmd, r)
@@ -26,7 +24,7 @@ func (c Tiering) Tier(ctx context.Context, cmd metadata.TierCommand) (*metadata.
 	return res.Segment, nil
 }
 
-// Condemned says by which recorded fact, and since when, a name is of nothing that lives: see metadata.View. A view that is behind says less, never more.
+// Condemned returns why and since when the metadata marks a name for deletion, or "". A stale cache can miss a mark, but never invents one.
 func (c Tiering) Condemned(n metadata.Name) (why string, since storage.Time) {
 	for _, r := range c.core.routes.Load().vnodes {
 		if why, since = r.view.Load().Condemned(n); why != "" {
@@ -36,8 +34,7 @@ func (c Tiering) Condemned(n metadata.Name) (why string, since storage.Time) {
 	return "", 0
 }
 
-// ClaimBucket records a claim on a bucket in the place of the last one. Errors: storage.ErrConflict (another was recorded since), storage.ErrUnavailable,
-// storage.ErrOutcomeUnknown.
+// ClaimBucket replaces the claim last on a bucket with next. Errors: storage.ErrConflict (the claim has changed), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Tiering) ClaimBucket(ctx context.Context, url string, last, next tiering.Claim) error {
 	if err := c.core.applyRoot(ctx, &root.ClaimBucket{URL: url, Last: last, Next: next}); err != nil {
 		return fmt.Errorf("claim bucket %s: %w", url, err)
@@ -45,8 +42,7 @@ func (c Tiering) ClaimBucket(ctx context.Context, url string, last, next tiering
 	return nil
 }
 
-// MoveBucket records that a bucket lies elsewhere now, if nothing of tiering was changed since a state. Errors: storage.ErrConflict (it was, tiering is not paused, or the new
-// URL means another place itself), storage.ErrInvalid, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// MoveBucket records the new location of a bucket. Errors: storage.ErrConflict (the tiering state has changed, tiering is not paused, or the new URL is itself redirected), storage.ErrInvalid, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Tiering) MoveBucket(ctx context.Context, cmd root.MoveBucket) error {
 	if err := c.core.applyRoot(ctx, &cmd); err != nil {
 		return fmt.Errorf("move bucket %s to %s: %w", cmd.From, cmd.To, err)
@@ -54,11 +50,10 @@ func (c Tiering) MoveBucket(ctx context.Context, cmd root.MoveBucket) error {
 	return nil
 }
 
-// SameBucket records that a URL means the same bucket as another one, so that they have one claim. Errors: storage.ErrConflict (there is another claim on record for it),
-// storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// SameBucket records that two URLs name the same bucket and share one claim. Errors: storage.ErrConflict (url has a different claim), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Tiering) SameBucket(ctx context.Context, url, as string) error {
 	if err := c.core.applyRoot(ctx, &root.ClaimBucket{URL: url, SameAs: as}); err != nil {
-		return fmt.Errorf("claim bucket %s like %s: %w", url, as, err)
+		return fmt.Errorf("claim bucket %s as an alias of %s: %w", url, as, err)
 	}
 	return nil
 }

@@ -14,15 +14,14 @@ import (
 // Topics creates, changes, reads and deletes topics.
 type Topics struct{ core *Core }
 
-// NewTopic is what CreateTopic makes.
+// NewTopic is the argument of CreateTopic.
 type NewTopic struct {
 	Name               string
 	InitialRanges      int // 0 means 1
 	Labels             map[string]string
 	DeletionProtection bool
 	Policy             string // name of the policy that it is bound to; empty: "default"
-	// Nonce makes a retry safe: the same nonce and settings answer the topic that they made. Zero: drawn here, so a caller's own
-	// retry may meet storage.ErrTopicExists.
+	// Nonce makes retries idempotent. If it is zero, one is generated, and a retry by the caller may get storage.ErrTopicExists.
 	Nonce metadata.Nonce
 }
 
@@ -38,14 +37,12 @@ type TopicUpdate struct {
 // TopicDelete names what DeleteTopic deletes.
 type TopicDelete struct {
 	Name          string
-	UID           storage.TopicUID // zero: whichever bears the name
+	UID           storage.TopicUID // zero matches any topic with the name
 	ExpectVersion uint64           // 0: any
-	Nonce         metadata.Nonce   // zero: drawn here
+	Nonce         metadata.Nonce   // generated if zero
 }
 
-// CreateTopic makes a topic and returns it. It is durable then. Errors: storage.ErrInvalid and storage.ErrTooLarge (with what is
-// allowed), storage.ErrTopicExists, storage.ErrTopicNotFound (this nonce's topic was deleted since), storage.ErrUnavailable,
-// storage.ErrOutcomeUnknown (ask again with the same nonce), storage.ErrDiskFull (the disk of this broker's Raft log).
+// CreateTopic durably creates a topic and returns it. Errors: storage.ErrInvalid, storage.ErrTooLarge, storage.ErrTopicExists, storage.ErrTopicNotFound (this nonce's topic has been deleted), storage.ErrUnavailable, storage.ErrOutcomeUnknown (retry with the same nonce), storage.ErrDiskFull (the local Raft log's disk).
 func (c Topics) CreateTopic(ctx context.Context, n NewTopic) (*metadata.Topic, error) {
 	t, err := c.createTopic(ctx, n)
 	if err != nil {
@@ -74,7 +71,7 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 		return nil, err
 	}
 	if _, err := io.ReadFull(c.core.deps.Rand, cmd.UID[:]); err != nil {
-		return nil, fmt.Errorf("draw a uid: %w", err)
+		return nil, fmt.Errorf("generate a uid: %w", err)
 	}
 	return c.claimName(ctx, n.Name, cmd.Nonce, cmd)
 }
@@ -120,16 +117,15 @@ func (c Topics) claimName(
 	return t, nil
 }
 
-// checkDiskSpace refuses what is new while the disk of the Raft log is full: what is left is for what others need, and for what makes room again.
+// checkDiskSpace rejects new topics while the Raft log's disk is full. The reserve is for existing topics and for deletions.
 func (c Topics) checkDiskSpace() error {
 	if c.core.host.Room.Short() {
-		return fmt.Errorf("the metadata has no room to grow: %w", storage.ErrDiskFull)
+		return fmt.Errorf("no disk space for new metadata: %w", storage.ErrDiskFull)
 	}
 	return nil
 }
 
-// resolvePolicyName is what a topic that is bound to this policy records. The policy must exist: a name that was mistyped would keep the topic from being
-// written. It may still be deleted in between; then it does just that.
+// resolvePolicyName returns the policy name to store in a topic. It checks that the policy exists, because a typo would block writes. A concurrent deletion can still have that effect.
 func (c Topics) resolvePolicyName(ctx context.Context, policy string) (string, error) {
 	if policy == "" || policy == root.DefaultPolicy {
 		return "", nil
@@ -147,7 +143,7 @@ func (c Topics) resolvePolicyName(ctx context.Context, policy string) (string, e
 	return policy, nil
 }
 
-// changeTopic proposes a command on a topic and returns the topic with its effect.
+// changeTopic proposes a command and returns the updated topic.
 func (c Topics) changeTopic(ctx context.Context, name string, cmd metadata.Command) (*metadata.Topic, error) {
 	r, err := c.core.findShard(name)
 	if err != nil {
@@ -160,7 +156,7 @@ func (c Topics) changeTopic(ctx context.Context, name string, cmd metadata.Comma
 	if err != nil {
 		return nil, err
 	}
-	// The replica that answered is this one, so its view holds the effect.
+	// The local replica has applied the command.
 	return r.view.Load().ActiveTopic(res.UID)
 }
 
@@ -193,8 +189,7 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 		u.Policy = &name
 	}
 	for {
-		// "Any version" is still a compare-and-set, on the version and life of the topic that is there now: a proposal that is applied
-		// late must not undo a newer change.
+		// Even without ExpectVersion, compare the current uid and version, so that a delayed proposal cannot undo a newer change.
 		t, err := c.ReadTopic(ctx, u.Name)
 		if err != nil {
 			return nil, err
@@ -214,9 +209,7 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 	}
 }
 
-// DeleteTopic frees the name at once; the topic stays in Deleting until its copies are gone and ForgetTopic is called. Errors:
-// storage.ErrTopicNotFound, storage.ErrConflict (ExpectVersion was not met, or deletion_protection is set),
-// storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// DeleteTopic frees the name immediately. The topic stays in the deleting state until ForgetTopic. Errors: storage.ErrTopicNotFound, storage.ErrConflict (the version differs, or deletion_protection is set), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Topics) DeleteTopic(ctx context.Context, d TopicDelete) error {
 	cmd := &metadata.DeleteTopic{Name: d.Name, UID: d.UID, Nonce: d.Nonce, ExpectVersion: d.ExpectVersion, Time: c.core.now()}
 	err := c.core.fillNonce(&cmd.Nonce)
@@ -229,8 +222,7 @@ func (c Topics) DeleteTopic(ctx context.Context, d TopicDelete) error {
 	return nil
 }
 
-// ForgetTopic drops a deleting topic whose copies are all gone; a tombstone stays. Errors: storage.ErrTopicNotFound,
-// storage.ErrConflict (it is not deleting), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// ForgetTopic replaces a deleting topic with a tombstone, once its replicas are deleted. Errors: storage.ErrTopicNotFound, storage.ErrConflict (it is not deleting), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Topics) ForgetTopic(ctx context.Context, name string, uid storage.TopicUID) error {
 	if err := c.core.applyCommand(ctx, name, &metadata.ForgetTopic{Name: name, UID: uid}); err != nil {
 		return fmt.Errorf("forget topic %.250q (%s): %w", name, uid, err)
@@ -238,8 +230,7 @@ func (c Topics) ForgetTopic(ctx context.Context, name string, uid storage.TopicU
 	return nil
 }
 
-// ReplaceRanges ends ranges and puts others in their place, and returns the topic with these. Errors: storage.ErrConflict (a range has ended already, or has another
-// open segment: re-read the topic), storage.ErrInvalid, *LevelError, others as OpenSegment.
+// ReplaceRanges splits or merges ranges and returns the updated topic. Errors: storage.ErrConflict (a range was already replaced, or has a different open segment), storage.ErrInvalid, *LevelError, and those of Segments.OpenSegment.
 func (c Topics) ReplaceRanges(ctx context.Context, cmd metadata.ReplaceRanges) (*metadata.Topic, error) {
 	t, err := c.changeTopic(ctx, cmd.TopicName, &cmd)
 	if err != nil {

@@ -8,7 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// splitThresholds are what a range of a topic may get before it is split by itself.
+// splitThresholds returns the write rates above which a topic's ranges are split automatically.
 func (c *Coordinator) splitThresholds(topic storage.TopicUID) (r autosplit.Rates) {
 	t, ok := c.deps.ControlPlane.CachedTopicByUID(topic)
 	if !ok {
@@ -31,7 +31,7 @@ func (c *Coordinator) startAutoSplit(id storage.RangeID) {
 		policy, _ := c.deps.ControlPlane.CachedPolicyOf(t)
 		into, err := c.replaceUpTo(ctx, policy.MaxRanges, []storage.RangeID{id})
 		if err != nil {
-			c.log.InfoContext(ctx, "a busy range was not split", "topic", t.Name, "range", id.String(), "error", err)
+			c.log.InfoContext(ctx, "failed to split a busy range", "topic", t.Name, "range", id.String(), "error", err)
 			return
 		}
 		c.log.InfoContext(ctx, "split a busy range", "topic", t.Name, "range", id.String(), "into", fmt.Sprint(into))

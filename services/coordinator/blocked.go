@@ -11,8 +11,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Blocked says what a range waits for, or nothing, as far as this broker's loops know. Why no segment could be opened is looked at again: nobody may have
-// tried since.
+// Blocked returns why a range coordinated here accepts no writes, or "". It re-evaluates placement failures, because there may have been no attempt since.
 func (c *Coordinator) Blocked(id storage.RangeID) string {
 	c.mu.Lock()
 	by := c.blocked[id]
@@ -33,7 +32,7 @@ func (c *Coordinator) Blocked(id storage.RangeID) string {
 	return ""
 }
 
-// AllBlocked is what each range of this broker's loops waits for that is blocked, or whose open segment takes no records.
+// AllBlocked returns the reason for every blocked range that this broker coordinates or serves.
 func (c *Coordinator) AllBlocked() map[storage.RangeID]string {
 	c.mu.Lock()
 	all := maps.Clone(c.blocked)
@@ -60,7 +59,7 @@ func (c *Coordinator) AllBlocked() map[storage.RangeID]string {
 func (c *Coordinator) explainOpenSegment(seg *metadata.Segment, primary placement.Broker) string {
 	switch {
 	case primary.Full:
-		return fmt.Sprintf("the disk of broker %s, which heads it, is full: it is read, and written once there is room", primary.ID)
+		return fmt.Sprintf("the disk of its primary, broker %s, is full: writes resume when space is freed", primary.ID)
 	case primary.Degraded:
 		return fmt.Sprintf("its primary, broker %s, is degraded: see malachi cluster status", primary.ID)
 	}

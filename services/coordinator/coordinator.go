@@ -1,19 +1,14 @@
-// Package coordinator looks after the topics whose metadata this broker leads:
+// Package coordinator opens and seals the segments of the topics whose metadata shard this broker leads.
 //
-//   - reconcile.go looks for open segments that are due for a pass, and due.go decides which are; pass.go closes one;
-//   - place.go chooses the brokers for the next segment of a range, and open.go opens it there;
-//   - copies.go keeps as many copies of sealed segments as the policy wants;
-//   - resolve.go carries out what an operator says of lost copies, and loss.go decides what is lost;
-//   - call.go is how brokers ask each other's coordinators.
+//   - reconcile.go and triggers.go find the segments to seal, and seal.go runs the seal protocol.
+//   - placement.go chooses the replicas of the next segment, and open.go opens it.
+//   - replace.go splits and merges ranges. Every primary requests splits through package autosplit.
+//   - remove.go deletes the data of deleted topics.
+//   - rpc.go forwards requests to a topic's coordinator.
 //
-// Every broker, leader or not, also brings its own copies to what is recorded: see package upkeep. And it asks for splits of ranges that have become too busy: see package
-// growth.
+// The loops are level-triggered and their steps idempotent, so no state has to survive a crash. Two coordinators that work on one range delay each other but lose no data, because the metadata accepts only one of two conflicting commands.
 //
-// All of this is done by loops. A loop compares what is recorded with what is there, does the first missing thing, and looks again. Doing a thing twice does no harm, so a
-// crash at any point needs nothing but another look. Nothing of a coordinator survives a restart. Two of them at work on one range cost each other time, never data: of
-// two commands the record takes one.
-//
-// Run owns all goroutines. The exported methods may be called from any goroutine.
+// Run owns all goroutines. The exported methods are safe for concurrent use.
 package coordinator
 
 import (
@@ -45,13 +40,13 @@ import (
 type Config struct {
 	Self storage.BrokerID
 	Boot storage.Boot
-	// RollInterval is how often sizes and ages are looked at. Default 250 ms.
+	// RollInterval is how often segment sizes and ages are checked. Default 250 ms.
 	RollInterval time.Duration
-	// Workers bounds the passes that are at work at once, and the segments that are being opened. Default 16.
+	// Workers limits concurrent seals, and separately concurrent opens. Default 16.
 	Workers int
-	// SettleTime is how long enough brokers must be there before a set that is too small is rolled. Default 60 s.
+	// SettleTime is how long enough brokers must be online before an under-replicated open segment is rolled. Default 60 s.
 	SettleTime time.Duration
-	// SplitAfter is how long a range must get more than its policy's rates before it is split by itself. Default 1 min.
+	// SplitAfter is how long a range must exceed its policy's rates before it is split automatically. Default 1 min.
 	SplitAfter time.Duration
 	// EagerHeads opens the first segment of a range when its topic is created, so that the first produce does not wait for it. False: the first
 	// produce opens it.
@@ -73,7 +68,7 @@ func (c *Config) setDefaults() {
 	}
 }
 
-// ControlPlane is the metadata: topics, what changes them, and policies.
+// ControlPlane reads and changes the metadata.
 type ControlPlane interface {
 	Topics
 	Commands
@@ -83,12 +78,12 @@ type ControlPlane interface {
 	ReadState(context.Context) (*root.State, error)
 }
 
-// Topics finds topics, and who coordinates them.
+// Topics looks up topics and their coordinators.
 type Topics interface {
 	CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool)
 	CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error)
 	Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error)
-	// ReadTopic reads a topic behind everything that was decided before the call.
+	// ReadTopic is a linearizable read.
 	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	CachedTopics(vnode uint32) []*metadata.Topic
 	CachedDeleting(vnode uint32) []*metadata.Topic
@@ -97,7 +92,7 @@ type Topics interface {
 	CoordinatorOf(storage.TopicUID) (storage.BrokerID, bool)
 }
 
-// Commands changes the records of segments and topics.
+// Commands changes the metadata of segments and topics.
 type Commands interface {
 	NewNonce() (metadata.Nonce, error)
 	OpenSegment(context.Context, metadata.OpenSegment) (*metadata.Segment, error)
@@ -106,7 +101,7 @@ type Commands interface {
 	ForgetTopic(ctx context.Context, name string, uid storage.TopicUID) error
 }
 
-// Replicas is the way to the replicas of one broker.
+// Replicas calls the replica service of one broker.
 type Replicas interface {
 	Open(context.Context, wire.Open) error
 	Ask(context.Context, storage.SegmentID) (serving bool, err error)
@@ -116,14 +111,14 @@ type Replicas interface {
 	Drop(context.Context, storage.SegmentID) error
 }
 
-// Local is what only the own broker's replicas are asked for.
+// Local reports on the segments that this broker is the primary of.
 type Local interface {
 	Serving() []replica.Load
 	Traffic(busy map[storage.RangeID]bool) map[storage.RangeID]replica.Traffic
 	Full() <-chan struct{}
 }
 
-// Store lists what lies on this broker's disk.
+// Store lists the replicas on this broker's disk.
 type Store interface {
 	ListTopic(topic storage.TopicUID) ([]storage.SegmentID, error)
 }
@@ -131,13 +126,13 @@ type Store interface {
 // Deps are a Coordinator's collaborators.
 type Deps struct {
 	ControlPlane ControlPlane
-	// Replicas returns the way to a broker, or nil if there is none now.
+	// Replicas returns a client for a broker, or nil if its address is unknown.
 	Replicas func(storage.BrokerID) Replicas
-	// Brokers are the brokers as placement sees them: registered ones, with what membership knows of them.
+	// Brokers returns the registered brokers with their current health.
 	Brokers func() []placement.Broker
-	// Peers is the way to the other brokers' coordinators.
+	// Peers connects to the other brokers.
 	Peers *rpc.Peers
-	// BeforeTopicRemoval is told of a deleted topic before it is forgotten; if it fails the topic stays and is tried again. Nil: nobody is told.
+	// BeforeTopicRemoval, if set, is called before a deleted topic is removed from the metadata. If it fails, the removal is retried.
 	BeforeTopicRemoval func(context.Context, *metadata.Topic) error
 	Local              Local
 	Store              Store
@@ -150,9 +145,9 @@ type Coordinator struct {
 	cfg       Config
 	deps      Deps
 	log       *slog.Logger
-	once      singleflight.Group // one open or pass per range at a time
+	once      singleflight.Group // deduplicates concurrent opens and seals
 	sealQueue *sealqueue.Queue
-	opens     chan struct{} // bounds how many segments are opened at once: each takes of what all of them need
+	opens     chan struct{} // limits concurrent opens, which compete for the same disks
 
 	history history
 
@@ -160,11 +155,11 @@ type Coordinator struct {
 	group      *errgroup.Group // of Run; nil before it
 	ctx        context.Context // of Run
 	blocked    map[storage.RangeID]string
-	busy       map[string]bool                                    // what spawnOne runs
-	changes    map[storage.RangeID]chan struct{}                  // ranges that are being replaced; closed when that is over
-	eagerOpens chan struct{}                                      // bounds how many first segments are opened at once
-	avoid      map[storage.RangeID]map[storage.BrokerID]time.Time // not to be placed there until then
-	asked      map[storage.SegmentID]time.Time                    // when this broker last asked for a pass
+	busy       map[string]bool                                    // names of the running spawnOne tasks
+	changes    map[storage.RangeID]chan struct{}                  // closed when the range's split or merge ends
+	eagerOpens chan struct{}                                      // limits concurrent background opens
+	avoid      map[storage.RangeID]map[storage.BrokerID]time.Time // brokers to avoid, and until when
+	asked      map[storage.SegmentID]time.Time                    // time of the last seal request
 
 	unconfirmed  map[storage.SegmentID]string   // why the replicas of an open segment could not be opened
 	failingSince map[storage.BrokerID]time.Time // since when a broker has failed to open any replica
@@ -198,7 +193,7 @@ func (c *Coordinator) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// startGroup lets spawn work until ctx ends. The group has a member until spawn takes nothing more: nothing joins it while it is waited for with none left.
+// startGroup enables spawn until ctx is done. One goroutine stays in the group until spawn is disabled, so that nothing is added to an empty group during Wait.
 func (c *Coordinator) startGroup(ctx context.Context) (*errgroup.Group, context.Context) {
 	g, ctx := errgroup.WithContext(ctx)
 	c.mu.Lock()
@@ -214,7 +209,7 @@ func (c *Coordinator) startGroup(ctx context.Context) (*errgroup.Group, context.
 	return g, ctx
 }
 
-// spawn runs f within Run. False: Run has not begun or is ending.
+// spawn runs f in a goroutine owned by Run. It returns false if Run is not active.
 func (c *Coordinator) spawn(f func(ctx context.Context)) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -226,7 +221,7 @@ func (c *Coordinator) spawn(f func(ctx context.Context)) bool {
 	return true
 }
 
-// spawnOne runs f within Run, unless work of that name is under way.
+// spawnOne is like spawn, but does nothing if a task with that name is running.
 func (c *Coordinator) spawnOne(name string, f func(ctx context.Context)) {
 	c.mu.Lock()
 	busy := c.busy[name]
@@ -248,11 +243,11 @@ func (c *Coordinator) spawnOne(name string, f func(ctx context.Context)) {
 	}
 }
 
-// replicaClient is the path to a broker's replicas. storage.ErrUnavailable: there is none now.
+// replicaClient returns a client for a broker's replicas, or storage.ErrUnavailable.
 func (c *Coordinator) replicaClient(b storage.BrokerID) (Replicas, error) {
 	w := c.deps.Replicas(b)
 	if w == nil {
-		return nil, fmt.Errorf("broker %s is not there: %w", b, storage.ErrUnavailable)
+		return nil, fmt.Errorf("the address of broker %s is unknown: %w", b, storage.ErrUnavailable)
 	}
 	return w, nil
 }
@@ -276,7 +271,7 @@ func (c *Coordinator) bootOf(b storage.BrokerID) storage.Boot {
 	return rec.Boot
 }
 
-// listLedTopics are the topics that this broker knows of, or only those that it leads.
+// listLedTopics iterates over the cached topics that this broker coordinates.
 func (c *Coordinator) listLedTopics() iter.Seq[*metadata.Topic] {
 	return func(yield func(*metadata.Topic) bool) {
 		for _, v := range c.deps.ControlPlane.Vnodes() {

@@ -16,18 +16,15 @@ import (
 
 const (
 	ensureOpenTimeout = 10 * time.Second
-	// openTimeout is how long the opening of a segment may take before it is given up and placed elsewhere. It doubles with each one of the range that was
-	// given up before, up to maxOpenTimeout: where disks are slow, a new segment only makes more of the work that they are slow with.
+	// openTimeout is how long an open may take before the segment is abandoned and placed elsewhere. It doubles with each consecutive abandoned segment, up to maxOpenTimeout, because every new segment adds load to slow disks.
 	openTimeout    = 2 * time.Second
 	maxOpenTimeout = time.Minute
 	openRetryDelay = 500 * time.Millisecond
-	// maxSealsPerOpen is how many segments one call closes before it gives up.
+	// maxSealsPerOpen limits the segments that one call seals before it fails.
 	maxSealsPerOpen = 5
 )
 
-// ensureOpenLocally returns the open segment of a range that this broker coordinates once it is served, opening one if there is none and closing one
-// that can't be served any more. Errors: storage.ErrTopicNotFound, ErrStaleRoute (the range owns nothing any more), ErrUnavailable with what the
-// range waits for.
+// ensureOpenLocally implements EnsureHead on the coordinator. It opens a segment if there is none, and replaces one that can no longer be served.
 func (c *Coordinator) ensureOpenLocally(ctx context.Context, id storage.RangeID) (*metadata.Segment, error) {
 	ch := c.once.DoChan("head "+id.String(), func() (any, error) {
 		work, cancel := context.WithTimeout(context.WithoutCancel(ctx), ensureOpenTimeout)
@@ -70,7 +67,7 @@ func (c *Coordinator) openOrReplaceSegment(ctx context.Context, id storage.Range
 					continue
 				}
 			}
-			if errors.Is(err, storage.ErrConflict) { // an earlier order to open has landed meanwhile, and is not seen here yet
+			if errors.Is(err, storage.ErrConflict) { // an earlier open has committed but is not in the cache yet
 				if pause.For(ctx, openRetryDelay/10) != nil {
 					return nil, fmt.Errorf("range %s: %w: %w", id, storage.ErrUnavailable, err)
 				}
@@ -94,7 +91,7 @@ func (c *Coordinator) openOrReplaceSegment(ctx context.Context, id storage.Range
 				if pause.For(ctx, openRetryDelay) != nil {
 					return nil, err
 				}
-				continue // what is under way is let finish
+				continue // let the pending opens finish
 			}
 		}
 		if err := c.sealSegment(ctx, seg.ID, why); err != nil {
@@ -102,11 +99,10 @@ func (c *Coordinator) openOrReplaceSegment(ctx context.Context, id storage.Range
 		}
 		passes++
 	}
-	return nil, fmt.Errorf("range %s: its segments are closed as fast as they are opened: %w", id, storage.ErrUnavailable)
+	return nil, fmt.Errorf("range %s: segments are sealed as fast as they are opened: %w", id, storage.ErrUnavailable)
 }
 
-// shouldRelocate reports whether a segment that its set has not confirmed is to be closed, and the next one placed elsewhere: another set has fewer of those that
-// failed or a better primary, and this one has had its time.
+// shouldRelocate reports whether to abandon an unconfirmed segment: its timeout has passed, and a new placement would have healthier replicas or a better primary.
 func (c *Coordinator) shouldRelocate(r *metadata.Range, seg *metadata.Segment) bool {
 	policy, err := c.NextPolicy(r)
 	if err != nil {
@@ -146,12 +142,12 @@ func (c *Coordinator) findActiveRange(id storage.RangeID) (*metadata.Topic, *met
 	}
 	r := t.Range(id)
 	if r == nil || r.State != metadata.RangeActive {
-		return nil, nil, fmt.Errorf("range %s takes no appends: %w", id, storage.ErrStaleRoute)
+		return nil, nil, fmt.Errorf("range %s is not active: %w", id, storage.ErrStaleRoute)
 	}
 	return t, r, nil
 }
 
-// proposeOpen records the next segment of a range.
+// proposeOpen adds the next segment of a range to the metadata.
 func (c *Coordinator) proposeOpen(ctx context.Context, t *metadata.Topic, r *metadata.Range) (*metadata.Segment, error) {
 	cmd, err := c.buildOpenCommand(t, r, r.SealedEnd, c.chooseCreateTime(t, r, 0))
 	if err != nil {
@@ -166,9 +162,7 @@ func (c *Coordinator) proposeOpen(ctx context.Context, t *metadata.Topic, r *met
 	return seg, nil
 }
 
-// openReplicas tells the set to open the segment: the followers, then the primary once a quorum with it has confirmed. The others are told
-// until they confirm or the segment is closed. With an error, why is the reason for a pass, or empty if none would help. Who asks while that is under way gets the same
-// answer: a pass opens the next segment when somebody already wants to write there, and a broker refuses a second order as long as it is busy with the first.
+// openReplicas opens a segment on its followers, and then on its primary once that completes a quorum. Late followers are retried in the background. With an error, why is the reason to seal the segment, or "" if that would not help. Concurrent calls share one attempt, because a broker rejects a second open while the first is in progress.
 func (c *Coordinator) openReplicas(ctx context.Context, seg *metadata.Segment) (why replication.Reason, err error) {
 	out, err, _ := c.once.Do("open "+seg.ID.String(), func() (any, error) {
 		why, err := c.openSet(context.WithoutCancel(ctx), seg) // its calls have deadlines of their own
@@ -179,7 +173,7 @@ func (c *Coordinator) openReplicas(ctx context.Context, seg *metadata.Segment) (
 }
 
 func (c *Coordinator) openSet(ctx context.Context, seg *metadata.Segment) (why replication.Reason, err error) {
-	c.opens <- struct{}{} // whoever is inside leaves after a few seconds
+	c.opens <- struct{}{} // every holder has a timeout of a few seconds
 	defer func() { <-c.opens }()
 	o := wire.Open{Header: seg.Header(), Set: seg.Replicas, Quorum: int(seg.Quorum), Boot: seg.PrimaryBoot()}
 	answers := make(chan openResult, len(seg.Replicas))
@@ -205,9 +199,9 @@ func (c *Coordinator) openSet(ctx context.Context, seg *metadata.Segment) (why r
 	if have < int(seg.Quorum) {
 		c.avoidBrokers(seg.ID.Range, late...)
 		if !slices.ContainsFunc(faults, func(err error) bool { return !errors.Is(err, storage.ErrDiskFull) }) {
-			return replication.ReasonUnconfirmed, fmt.Errorf("segment %s: %d of its set have room for it, %d are needed: %w", seg.ID, have, seg.Quorum, storage.ErrDiskFull)
+			return replication.ReasonUnconfirmed, fmt.Errorf("segment %s: %d replicas have disk space, %d are needed: %w", seg.ID, have, seg.Quorum, storage.ErrDiskFull)
 		}
-		return replication.ReasonUnconfirmed, fmt.Errorf("segment %s: %d of its set confirm, %d are needed: %w: %w", seg.ID, have, seg.Quorum,
+		return replication.ReasonUnconfirmed, fmt.Errorf("segment %s: %d replicas confirmed the open, %d are needed: %w: %w", seg.ID, have, seg.Quorum,
 			storage.ErrUnavailable, errors.Join(faults...))
 	}
 	err = c.openReplica(ctx, seg.Primary(), o)
@@ -222,13 +216,13 @@ func (c *Coordinator) openSet(ctx context.Context, seg *metadata.Segment) (why r
 	return replication.ReasonUnconfirmed, err
 }
 
-// openResult is what became of telling one broker to open a replica.
+// openResult is the result of opening one replica.
 type openResult struct {
 	b   storage.BrokerID
 	err error
 }
 
-// isFencedOrSealed reports whether a replica cannot be opened because it is fenced or sealed. If the record calls the segment open, a pass is due.
+// isFencedOrSealed reports whether a replica can never be opened. If the metadata lists its segment as open, the segment must be sealed.
 func isFencedOrSealed(err error) bool {
 	return errors.Is(err, storage.ErrStaleBoot) || errors.Is(err, storage.ErrSealed) || errors.Is(err, storage.ErrFenced)
 }
@@ -252,8 +246,7 @@ func (c *Coordinator) openReplica(ctx context.Context, b storage.BrokerID, o wir
 	return err
 }
 
-// isStuckOpening tells a broker that is stuck from one that is slow, and would
-// only get more to do from a new segment.
+// isStuckOpening distinguishes a stuck broker from a slow one, for which a new segment would only add load.
 func (c *Coordinator) isStuckOpening(b storage.BrokerID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -261,8 +254,7 @@ func (c *Coordinator) isStuckOpening(b storage.BrokerID) bool {
 	return failing && c.deps.Now().Sub(since) >= 3*openTimeout
 }
 
-// retryLateFollowers tells the followers that have not confirmed again and again, until each has or the segment is closed: opening is idempotent. late are
-// those that failed; pending ones will say so on answers.
+// retryLateFollowers retries the idempotent open until all followers have confirmed or the segment is sealed. late have already failed, and pending more results will arrive on answers.
 func (c *Coordinator) retryLateFollowers(seg *metadata.Segment, o wire.Open, late []storage.BrokerID, answers <-chan openResult, pending int) {
 	if len(late)+pending == 0 {
 		return

@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// chooseNextReplicas is where the next segment of a range would be opened now, and by which policy. Errors: *placement.Shortage (storage.ErrUnavailable), those of NextPolicy.
+// chooseNextReplicas returns the policy and replica set for the next segment of a range. Errors: *placement.Shortage (a storage.ErrUnavailable), and those of NextPolicy.
 func (c *Coordinator) chooseNextReplicas(r *metadata.Range) (policy root.Policy, set []storage.BrokerID, err error) {
 	if policy, err = c.NextPolicy(r); err != nil {
 		return policy, nil, err
@@ -25,8 +25,7 @@ func (c *Coordinator) chooseNextReplicas(r *metadata.Range) (policy root.Policy,
 	return policy, set, err
 }
 
-// NextPolicy is the policy by which the next segment of a range is opened. Where the topic's does not exist, it is opened as the last one was. Errors:
-// storage.ErrPolicyUnresolved (there is no last one), storage.ErrTopicNotFound.
+// NextPolicy returns the policy for the next segment of a range. If the topic's policy does not exist, the settings of the last segment apply. Errors: storage.ErrPolicyUnresolved (there is no last segment), storage.ErrTopicNotFound.
 func (c *Coordinator) NextPolicy(r *metadata.Range) (root.Policy, error) {
 	t, err := c.deps.ControlPlane.CachedActiveTopic(r.ID.Topic)
 	if err != nil {
@@ -52,9 +51,9 @@ func (c *Coordinator) refreshCache(ctx context.Context, t *metadata.Topic) error
 	return err
 }
 
-// findLastSegment is the last segment of a range, or before it has one, of those that it follows.
+// findLastSegment returns the last segment of a range, or else of its nearest ancestor that has one.
 func findLastSegment(t *metadata.Topic, r *metadata.Range) *metadata.Segment {
-	seen := map[storage.RangeID]bool{r.ID: true} // after splits and merges there are many ways to the same one
+	seen := map[storage.RangeID]bool{r.ID: true} // splits and merges create many paths to one ancestor
 	for next := []*metadata.Range{r}; len(next) > 0; next = next[1:] {
 		if last := next[0].Last(); last != nil {
 			return last
@@ -77,7 +76,7 @@ func (c *Coordinator) placeSegment(id storage.SegmentID, policy root.Policy) ([]
 	})
 }
 
-// avoidFor keeps a broker off a range for a while, as long as others can be had.
+// avoidFor is how long placement prefers other brokers after one has failed a range.
 const avoidFor = 30 * time.Second
 
 func (c *Coordinator) avoidBrokers(id storage.RangeID, brokers ...storage.BrokerID) {
@@ -105,27 +104,25 @@ func (c *Coordinator) listAvoided(id storage.RangeID) map[storage.BrokerID]bool 
 	return out
 }
 
-// chooseCreateTime is a creation time at which append times of the range can't fall: now, or the recorded time of the last seal, which is not
-// before its last append; last, if given, is that of the segment being closed.
+// chooseCreateTime returns a creation time that keeps the range's append times monotonic: the latest of now, the previous seal time, and last, which is the final append time of the segment being sealed.
 func (c *Coordinator) chooseCreateTime(t *metadata.Topic, r *metadata.Range, last storage.Time) storage.Time {
 	return max(storage.Time(c.deps.Now().UnixNano()), last, findLastSealTime(t, r))
 }
 
-// findLastSealTime is when the last segment of a range was closed, or before it has one, of those that it follows.
+// findLastSealTime returns the last seal time of a range, or else of its parents.
 func findLastSealTime(t *metadata.Topic, r *metadata.Range) (at storage.Time) {
 	if n := len(r.Closed); n > 0 {
 		return r.Closed[n-1].SealTime
 	}
 	for _, p := range r.Parents {
-		if from := t.Range(p.Range); from != nil && len(from.Closed) > 0 { // one without is long ended, or never had a record
+		if from := t.Range(p.Range); from != nil && len(from.Closed) > 0 { // a parent without segments ended long ago or was empty
 			at = max(at, from.Closed[len(from.Closed)-1].SealTime)
 		}
 	}
 	return at
 }
 
-// buildOpenCommand is the command that opens the next segment of a range at base, on a set that is placed now, with the n and q that the policy means
-// now. They are recorded with it and never looked up again. Errors: *placement.Shortage (storage.ErrUnavailable), storage.ErrPolicyUnresolved.
+// buildOpenCommand builds the command that opens the next segment of a range at base. The current replication factor and quorum are stored with the segment and fixed from then on. Errors: those of chooseNextReplicas.
 func (c *Coordinator) buildOpenCommand(t *metadata.Topic, r *metadata.Range, base storage.End, at storage.Time) (*metadata.OpenSegment, error) {
 	policy, set, err := c.chooseNextReplicas(r)
 	if err != nil {

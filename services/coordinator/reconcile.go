@@ -12,8 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// reconcileLoop looks at topics that changed, and at everything every second: a loop that missed a change must not stay wrong, and that a
-// broker is gone or back changes no topic.
+// reconcileLoop reconciles topics when they change. It also reconciles all of them every second, because broker failures change no topic and a notification could be missed.
 func (c *Coordinator) reconcileLoop(ctx context.Context) {
 	w := c.deps.ControlPlane.Watch()
 	defer w.Close()
@@ -58,7 +57,7 @@ func (c *Coordinator) reconcileAll() {
 	}
 }
 
-// reconcileTopic closes open segments that cannot be served any more or are not as wanted, and removes a deleted topic.
+// reconcileTopic seals the open segments that need it, or removes a deleted topic.
 func (c *Coordinator) reconcileTopic(t *metadata.Topic, brokers map[storage.BrokerID]placement.Broker) {
 	if t.State == metadata.TopicDeleting {
 		c.startRemove(t.UID)
@@ -77,7 +76,7 @@ func (c *Coordinator) reconcileTopic(t *metadata.Topic, brokers map[storage.Brok
 	}
 }
 
-// findSealReason says why the open segment of a range is due for a pass, or nothing.
+// findSealReason returns why the open segment of a range must be sealed, or "".
 func (c *Coordinator) findSealReason(r *metadata.Range, brokers map[storage.BrokerID]placement.Broker) replication.Reason {
 	if r.State == metadata.RangeSealing { // after a cluster recovery, even if its primary still serves
 		return replication.ReasonRestart
@@ -95,10 +94,10 @@ func (c *Coordinator) findSealReason(r *metadata.Range, brokers map[storage.Brok
 	return why
 }
 
-// startOpen opens the head of a range in the background, unless that is under way.
+// startOpen opens a segment for a range in the background, unless that is in progress.
 func (c *Coordinator) startOpen(id storage.RangeID) {
 	c.spawnOne("head "+id.String(), func(ctx context.Context) {
-		select { // as many topics may be created at once as there are; they wait here
+		select { // any number of topics can be created concurrently
 		case c.eagerOpens <- struct{}{}:
 		case <-ctx.Done():
 			return
@@ -110,19 +109,19 @@ func (c *Coordinator) startOpen(id storage.RangeID) {
 	})
 }
 
-// startSeal runs a pass in the background, unless one is under way.
+// startSeal seals a segment in the background, unless that is in progress.
 func (c *Coordinator) startSeal(id storage.SegmentID, why replication.Reason) {
 	c.spawnOne("pass "+id.String(), func(ctx context.Context) {
-		ctx, cancel := context.WithTimeout(ctx, 2*time.Minute) // a blocked one begins anew at the next look
+		ctx, cancel := context.WithTimeout(ctx, 2*time.Minute) // the next reconcile restarts a blocked seal
 		defer cancel()
 		c.awaitReplacement(ctx, id.Range) // a split or merge seals it anyway, and would lose the race
 		if err := c.sealSegment(ctx, id, why); err != nil && c.ctx.Err() == nil {
-			c.log.WarnContext(ctx, "segment could not be closed", "segment", id.String(), "reason", string(why), "error", err)
+			c.log.WarnContext(ctx, "failed to seal the segment", "segment", id.String(), "reason", string(why), "error", err)
 		}
 	})
 }
 
-// rollLoop asks for passes over the segments served here that have their size or age.
+// rollLoop requests seals for the segments served here that have reached their maximum size or age.
 func (c *Coordinator) rollLoop(ctx context.Context) {
 	tick := time.NewTicker(c.cfg.RollInterval)
 	defer tick.Stop()
@@ -151,7 +150,7 @@ func (c *Coordinator) rollLoop(ctx context.Context) {
 	}
 }
 
-// HandOver asks for passes over the segments that this broker serves, so that other brokers become primaries of their ranges, and returns when none is left or ctx ends.
+// HandOver moves this broker's primaries to other brokers by sealing their segments. It returns when none is left or ctx is done.
 func (c *Coordinator) HandOver(ctx context.Context) {
 	for ctx.Err() == nil {
 		serving := c.deps.Local.Serving()

@@ -17,9 +17,9 @@ import (
 )
 
 const (
-	// removeRetryDelay is between two tries to remove a deleted topic.
+	// removeRetryDelay is the delay between attempts to remove a deleted topic.
 	removeRetryDelay = 5 * time.Second
-	// removeAttemptsPerWarning is how many tries are told of once: those of a minute or more.
+	// removeAttemptsPerWarning limits the warnings to one a minute.
 	removeAttemptsPerWarning = 12
 	// dropTimeout bounds the deletion of one replica.
 	dropTimeout = 10 * time.Second
@@ -29,7 +29,7 @@ const (
 	fenceConcurrency = 64
 )
 
-// startRemove removes a deleted topic in the background, unless that is under way.
+// startRemove removes a deleted topic in the background, unless that is in progress.
 func (c *Coordinator) startRemove(uid storage.TopicUID) {
 	c.spawnOne("remove "+uid.String(), func(ctx context.Context) {
 		for tries := 0; ; tries++ {
@@ -42,15 +42,14 @@ func (c *Coordinator) startRemove(uid storage.TopicUID) {
 				return
 			}
 			if tries%removeAttemptsPerWarning == 0 {
-				c.log.WarnContext(ctx, "topic is deleted, its data not yet", "topic", t.Name, "uid", uid.String(), "error", err)
+				c.log.WarnContext(ctx, "failed to remove the data of a deleted topic; will retry", "topic", t.Name, "uid", uid.String(), "error", err)
 			}
 			_ = pause.For(ctx, removeRetryDelay)
 		}
 	})
 }
 
-// removeTopic deletes the data of a deleted topic: every replica that its record names, then what else lies on this disk under its uid (the
-// tombstone condemns all of it), then the record.
+// removeTopic deletes all listed replicas of a deleted topic, then any other local files with its uid, and finally its metadata.
 func (c *Coordinator) removeTopic(ctx context.Context, t *metadata.Topic) error {
 	failed := map[storage.BrokerID]error{} // one broker that is down must not keep the data on the others
 	for _, r := range t.Ranges() {
@@ -61,7 +60,7 @@ func (c *Coordinator) removeTopic(ctx context.Context, t *metadata.Topic) error 
 		for _, seg := range segs {
 			for _, b := range seg.Replicas {
 				if c.deps.ControlPlane.CachedState().WasRemoved(b) {
-					continue // removed for ever: its disk is never taken back
+					continue // its disk can never rejoin
 				}
 				if failed[b] == nil {
 					failed[b] = c.dropReplica(ctx, b, seg.ID)

@@ -16,28 +16,26 @@ import (
 )
 
 const (
-	// replaceTries is how often the replacement of ranges begins again because their segments were closed by somebody else meanwhile.
+	// replaceTries limits the attempts when a concurrent seal interferes.
 	replaceTries = 5
 	// replaceTimeout bounds a replacement, changes of the coordinator included.
 	replaceTimeout = 30 * time.Second
-	// mergePartnerWait is how long a range that takes no more records waits for the other half of a merge. Then it goes on alone.
+	// mergePartnerWait is how long a fenced range waits for the other half of a merge before it resumes unmerged.
 	mergePartnerWait = time.Second
 )
 
-// sealHook is asked by a pass to record the end that it has found together with something else. False: the pass records it by itself.
+// sealHook commits a seal as part of a larger command. If it returns false, the seal is proposed on its own.
 type sealHook func(context.Context, *metadata.SealSegment) (recorded bool)
 
-// Replace splits one range into its halves, or merges two halves, named by position, and returns what took their place. The same again returns the same. It asks the
-// topic's coordinator, which may be this broker. Errors: storage.ErrConflict (something else took their place), storage.ErrInvalid, storage.ErrTooLarge (of a topic's
-// ranges), *controlplane.LevelError, storage.ErrTopicNotFound, storage.ErrUnavailable.
+// Replace splits one range, or merges two sibling ranges given in keyspace order, and returns the new ranges. It is idempotent and runs on the topic's coordinator. Errors: storage.ErrConflict (they were replaced differently), storage.ErrInvalid, storage.ErrTooLarge (too many ranges), *controlplane.LevelError, storage.ErrTopicNotFound, storage.ErrUnavailable.
 func (c *Coordinator) Replace(ctx context.Context, ids ...storage.RangeID) ([]storage.RangeID, error) {
 	return c.replaceUpTo(ctx, 0, ids)
 }
 
-// replaceUpTo is Replace unless the topic would have more than so many ranges then; 0: as many as a topic may have.
+// replaceUpTo is like Replace, but fails if the topic would have more than most ranges. 0 means the general limit.
 func (c *Coordinator) replaceUpTo(ctx context.Context, most int, ids []storage.RangeID) ([]storage.RangeID, error) {
 	if len(ids) == 0 {
-		return nil, fmt.Errorf("no range is named: %w", storage.ErrInvalid)
+		return nil, fmt.Errorf("no range given: %w", storage.ErrInvalid)
 	}
 	ctx, cancel := context.WithTimeout(ctx, replaceTimeout)
 	defer cancel()
@@ -111,13 +109,13 @@ func (c *Coordinator) replaceLocally(ctx context.Context, most int, ids []storag
 			return into, nil
 		case final || !errors.Is(err, storage.ErrConflict):
 			return nil, err
-		case try == replaceTries: // as text: a conflict would tell the caller to give up
+		case try == replaceTries: // not wrapped, because a conflict is not retriable
 			return nil, fmt.Errorf("segments keep changing (%s); retry: %w", storage.Text(err), storage.ErrUnavailable)
 		}
 	}
 }
 
-// replaceOnce closes the open segments of ranges and records the seals with what follows. final: no other try can end otherwise.
+// replaceOnce seals the open segments and replaces the ranges in one command. final means that a retry cannot succeed.
 func (c *Coordinator) replaceOnce(ctx context.Context, t *metadata.Topic, most int, ids []storage.RangeID) (next *metadata.Topic, final bool, err error) {
 	cmd := metadata.ReplaceRanges{TopicName: t.Name, Topic: t.UID, Ranges: ids, AtMost: uint32(most)}
 	var open []storage.SegmentID
@@ -126,12 +124,12 @@ func (c *Coordinator) replaceOnce(ctx context.Context, t *metadata.Topic, most i
 		if r == nil {
 			return nil, true, fmt.Errorf("topic %s has no range %s: %w", t.Name, id, storage.ErrInvalid)
 		}
-		final = final || r.State != metadata.RangeActive // the record knows by what it was replaced
+		final = final || r.State != metadata.RangeActive // already replaced
 		if r.Open != nil {
 			open = append(open, r.Open.ID)
 		}
 	}
-	// Without the seals first: what stands against it is told before any segment is closed.
+	// Try without seals first, so that an invalid request seals nothing.
 	next, err = c.deps.ControlPlane.ReplaceRanges(ctx, cmd)
 	var level *controlplane.LevelError
 	if err == nil || final || !errors.Is(err, storage.ErrConflict) || errors.As(err, &level) || len(open) == 0 {
@@ -154,8 +152,7 @@ func (c *Coordinator) replaceOnce(ctx context.Context, t *metadata.Topic, most i
 	return next, final, err
 }
 
-// markReplacing has those who want to write to ranges wait until they have been replaced, or not. Else each writer whose batch comes back would have the segment closed, too, and a next
-// one opened in the range that is to end.
+// markReplacing makes opens and seals of the ranges wait until over is called. Otherwise each rejected producer would seal the segment itself and open another in the old range.
 func (c *Coordinator) markReplacing(ids []storage.RangeID) (over func()) {
 	done := make(chan struct{})
 	c.mu.Lock()
@@ -188,20 +185,20 @@ func (c *Coordinator) awaitReplacement(ctx context.Context, id storage.RangeID) 
 	}
 }
 
-// pendingSeal is the end of a segment that a pass has found, and holds until it is told whether that is recorded.
+// pendingSeal is a prepared seal that waits to learn whether it was committed.
 type pendingSeal struct {
 	seal     *metadata.SealSegment
 	recorded chan<- bool
 }
 
-// sealTogether runs a pass over each segment and returns what they have found. With an error, too, the caller tells those that have found something.
+// sealTogether runs the seal protocol on each segment, up to the commit. The caller must respond to every returned seal, even on error.
 func (c *Coordinator) sealTogether(ctx context.Context, open []storage.SegmentID) (all []pendingSeal, err error) {
 	why := replication.ReasonSplit
 	if len(open) > 1 {
 		why = replication.ReasonMerge
 	}
 	held, over := make(chan pendingSeal), make(chan error, len(open))
-	done := make(chan struct{}) // nobody listens to held any more
+	done := make(chan struct{}) // closed when held has no receiver
 	defer close(done)
 	for _, id := range open {
 		hold := func(_ context.Context, seal *metadata.SealSegment) bool {
@@ -224,17 +221,17 @@ func (c *Coordinator) sealTogether(ctx context.Context, open []storage.SegmentID
 			all = append(all, f)
 			late = time.After(mergePartnerWait)
 		case err := <-over:
-			return all, errors.Join(fmt.Errorf("a segment was closed by somebody else: %w", storage.ErrConflict), err)
+			return all, errors.Join(fmt.Errorf("a segment was sealed concurrently: %w", storage.ErrConflict), err)
 		case <-late:
-			return all, fmt.Errorf("the other range could not be closed at the same time: %w", storage.ErrUnavailable)
+			return all, fmt.Errorf("timed out sealing the other range of the merge: %w", storage.ErrUnavailable)
 		case <-ctx.Done():
-			return all, fmt.Errorf("its open segment could not be closed: %w: %w", storage.ErrUnavailable, ctx.Err())
+			return all, fmt.Errorf("seal the open segment: %w: %w", storage.ErrUnavailable, ctx.Err())
 		}
 	}
 	return all, nil
 }
 
-// openFirstSegments opens the first segments of new ranges at once, so that no write waits for that. Where it fails the first write tries again.
+// openFirstSegments opens the first segments of new ranges, so that no write has to wait. After a failure, the first write retries.
 func (c *Coordinator) openFirstSegments(ctx context.Context, ids []storage.RangeID) {
 	over := make(chan error, len(ids))
 	for _, id := range ids {

@@ -17,11 +17,10 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// sealRequestTimeout bounds a question to another broker's coordinator where nobody waits for it.
+// sealRequestTimeout bounds a background seal request to another broker.
 const sealRequestTimeout = 2 * time.Second
 
-// EnsureHead returns the open segment of a range once it is served, asking the topic's coordinator, which may be this broker. Errors:
-// storage.ErrTopicNotFound, ErrStaleRoute (the range owns nothing any more), ErrUnavailable with what the range waits for.
+// EnsureHead returns the open segment of a range once it is served. It runs on the topic's coordinator. Errors: storage.ErrTopicNotFound, ErrStaleRoute (the range was replaced), and ErrUnavailable with the reason that the range is blocked.
 func (c *Coordinator) EnsureHead(ctx context.Context, uid storage.TopicUID, id storage.RangeID) (*metadata.Segment, error) {
 	for {
 		seg, err := c.ensureOpenAtCoordinator(ctx, uid, id)
@@ -42,7 +41,7 @@ func (c *Coordinator) ensureOpenAtCoordinator(ctx context.Context, uid storage.T
 		if _, err := c.deps.ControlPlane.CachedActiveTopic(uid); err != nil {
 			return nil, fmt.Errorf("topic %s: %w", uid, err)
 		}
-		_ = pause.For(ctx, 50*time.Millisecond) // an election is under way
+		_ = pause.For(ctx, 50*time.Millisecond) // an election is in progress
 		if ctx.Err() != nil {
 			return nil, fmt.Errorf("the topic's metadata has no leader: %w", storage.ErrUnavailable)
 		}
@@ -65,7 +64,7 @@ func (c *Coordinator) ensureOpenAtCoordinator(ctx context.Context, uid storage.T
 	return c.awaitSegment(ctx, storage.SegmentID{Range: id, Seq: res.GetSegment()})
 }
 
-// callCoordinator calls the coordinator of a topic. The call ends early with storage.ErrStaleRoute when the topic has another one: who is paused or cut off may not answer for long.
+// callCoordinator runs a call to a topic's coordinator. It aborts with storage.ErrStaleRoute if the coordinator changes, because a paused or partitioned one may not respond for a long time.
 func (c *Coordinator) callCoordinator(ctx context.Context, uid storage.TopicUID, b storage.BrokerID, f func(context.Context) error) error {
 	elsewhere := func() bool {
 		now, ok := c.deps.ControlPlane.CoordinatorOf(uid)
@@ -94,7 +93,7 @@ func (c *Coordinator) callCoordinator(ctx context.Context, uid storage.TopicUID,
 	return err
 }
 
-// awaitSegment returns a segment's record once this broker has it.
+// awaitSegment waits until a segment appears in the cached metadata.
 func (c *Coordinator) awaitSegment(ctx context.Context, id storage.SegmentID) (*metadata.Segment, error) {
 	t, err := c.deps.ControlPlane.Await(ctx, id.Range.Topic, func(t *metadata.Topic) bool { return t.Segment(id) != nil })
 	if err != nil {
@@ -111,16 +110,16 @@ func (c *Coordinator) coordinatorClient(b storage.BrokerID) (intrav1connect.Coor
 	return intrav1connect.NewCoordinatorServiceClient(conn), nil
 }
 
-// requestableReasons are the reasons that others may give.
+// requestableReasons are the seal reasons that a request may give.
 var requestableReasons = []replication.Reason{
 	replication.ReasonSize, replication.ReasonAge, replication.ReasonPrimaryGone, replication.ReasonFenced, replication.ReasonFailed,
 	replication.ReasonNoQuorum, replication.ReasonDrain, replication.ReasonFlush,
 }
 
-// sealRequestInterval bounds how often one segment's coordinator is asked for a pass by this broker.
+// sealRequestInterval is the minimum time between seal requests for one segment.
 const sealRequestInterval = 500 * time.Millisecond
 
-// RequestSeal asks the coordinator of a segment, which may be this broker, for a pass. It does not block, and asking again costs nothing.
+// RequestSeal asks the coordinator of a segment to seal it. It does not block, and drops repeated requests.
 func (c *Coordinator) RequestSeal(id storage.SegmentID, why replication.Reason) {
 	c.mu.Lock()
 	now := c.deps.Now()
@@ -135,7 +134,7 @@ func (c *Coordinator) RequestSeal(id storage.SegmentID, why replication.Reason) 
 	c.mu.Unlock()
 	c.spawn(func(ctx context.Context) {
 		if err := c.sendSealRequest(ctx, id, why); err != nil && ctx.Err() == nil {
-			c.log.DebugContext(ctx, "pass not asked for", "segment", id.String(), "reason", string(why), "error", err)
+			c.log.DebugContext(ctx, "seal request failed", "segment", id.String(), "reason", string(why), "error", err)
 		}
 	})
 }
@@ -158,7 +157,7 @@ func (c *Coordinator) sendSealRequest(ctx context.Context, id storage.SegmentID,
 	return rpc.PeerCallError(ctx, b, err)
 }
 
-// handleSealRequest begins a pass that a broker has asked for.
+// handleSealRequest validates a seal request and starts the seal.
 func (c *Coordinator) handleSealRequest(id storage.SegmentID, why replication.Reason, from storage.BrokerID) error {
 	if !slices.Contains(requestableReasons, why) {
 		return fmt.Errorf("reason %.40q: %w", why, storage.ErrInvalid)
@@ -169,26 +168,26 @@ func (c *Coordinator) handleSealRequest(id storage.SegmentID, why replication.Re
 	if !c.stillOpen(id) {
 		return nil
 	}
-	if why == replication.ReasonDrain { // it stops: it may follow, and is no primary
+	if why == replication.ReasonDrain { // the sender is stopping, so it must not be the next primary
 		c.avoidBrokers(id.Range, from)
 	}
-	if why == replication.ReasonNoQuorum { // a partition may have cut only it: it is not the next primary
+	if why == replication.ReasonNoQuorum { // the sender may be partitioned, so prefer another primary
 		c.avoidBrokers(id.Range, from)
 	}
-	if why == replication.ReasonPrimaryGone { // somebody reads or writes there
+	if why == replication.ReasonPrimaryGone { // a client is waiting
 		c.sealQueue.Prioritize(id.Range)
 	}
 	c.startSeal(id, why)
 	return nil
 }
 
-// Server answers the calls of other brokers. It implements intrav1connect.CoordinatorServiceHandler.
+// Server handles requests from other brokers. With repair.ResolveHandler, it implements intrav1connect.CoordinatorServiceHandler.
 type Server struct{ c *Coordinator }
 
 // NewServer returns the server of a coordinator.
 func NewServer(c *Coordinator) *Server { return &Server{c} }
 
-// EnsureHead opens the segment that a range needs.
+// EnsureHead returns the open segment of a range, opening one if necessary.
 func (s *Server) EnsureHead(ctx context.Context, req *intrav1.EnsureHeadRequest) (*intrav1.EnsureHeadResponse, error) {
 	id, err := rpc.ParseRangeKey(req.GetRange())
 	if err != nil {
@@ -204,7 +203,7 @@ func (s *Server) EnsureHead(ctx context.Context, req *intrav1.EnsureHeadRequest)
 	return &intrav1.EnsureHeadResponse{Segment: seg.ID.Seq}, nil
 }
 
-// RequestPass begins a pass.
+// RequestPass starts sealing a segment.
 func (s *Server) RequestPass(_ context.Context, req *intrav1.RequestPassRequest) (*intrav1.RequestPassResponse, error) {
 	id, err := rpc.ParseSegmentKey(req.GetSegment())
 	if err == nil {
@@ -216,7 +215,7 @@ func (s *Server) RequestPass(_ context.Context, req *intrav1.RequestPassRequest)
 	return &intrav1.RequestPassResponse{}, nil
 }
 
-// Blocked lists what ranges of this broker's loops wait for.
+// Blocked returns the result of Coordinator.AllBlocked.
 func (s *Server) Blocked(context.Context, *intrav1.BlockedRequest) (*intrav1.BlockedResponse, error) {
 	out := &intrav1.BlockedResponse{}
 	for id, by := range s.c.AllBlocked() {

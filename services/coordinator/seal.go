@@ -18,20 +18,19 @@ import (
 )
 
 const (
-	// sealRetryDelay is how long a blocked pass waits before it begins again.
+	// sealRetryDelay is the delay before a blocked seal is retried.
 	sealRetryDelay = 500 * time.Millisecond
-	// firstWarningRound is after how many of these waits a blocked range is told, and warningRounds after how many it is told again.
+	// A blocked range is logged after firstWarningRound retries, and then every warningRounds.
 	firstWarningRound = 10
 	warningRounds     = 120
-	// How long each kind of order may take before the broker counts as one that does not answer.
+	// Timeouts after which a broker counts as unreachable.
 	pingTimeout  = time.Second
 	drainTimeout = 1500 * time.Millisecond
-	fenceTimeout = 10 * time.Second // a restarted replica reads its file before its first vote
-	// stragglerWait is how long a pass waits for votes that it can do without.
+	fenceTimeout = 10 * time.Second // a restarted replica verifies its file first
+	// stragglerWait is how long a seal waits for fence responses that it does not need.
 	stragglerWait = time.Second
 	extendTimeout = time.Minute
-	// quorumWait is how long a pass waits for a quorum of the set to answer before it goes on with fewer: as long as a broker takes to start again. Nobody can
-	// write meanwhile. What was acknowledged is safe either way; what was not is then on fewer disks until the others are back.
+	// quorumWait is how long a seal waits for a write quorum before it continues with fewer replicas: about one broker restart. Writes are blocked meanwhile. Acknowledged records are safe either way; unacknowledged ones stay under-replicated until the other brokers return.
 	quorumWait = 5 * time.Second
 )
 
@@ -53,7 +52,7 @@ var sealReasons = map[replication.Reason]metadata.SealReason{
 	replication.ReasonMerge:           metadata.SealMerge,
 }
 
-// sealSegment runs the pass over one segment until it is closed in the record, by this pass or a racer's, or ctx ends. One at a time per segment.
+// sealSegment runs the seal protocol until the metadata shows the segment as sealed, by any coordinator, or ctx is done. Concurrent calls share one run.
 func (c *Coordinator) sealSegment(ctx context.Context, id storage.SegmentID, why replication.Reason) error {
 	_, err, _ := c.once.Do("pass "+id.String(), func() (any, error) {
 		return nil, c.runSealProtocol(ctx, id, why, nil, nil)
@@ -61,23 +60,23 @@ func (c *Coordinator) sealSegment(ctx context.Context, id storage.SegmentID, why
 	return err
 }
 
-// sealRun is one pass being carried out.
+// sealRun is one execution of the seal protocol.
 type sealRun struct {
 	c       *Coordinator
 	topic   *metadata.Topic
 	seg     *metadata.Segment
 	why     replication.Reason
 	gone    []storage.BrokerID
-	hook    sealHook // nil: the seal is recorded by itself
+	hook    sealHook // optional
 	machine *replication.Sealer
 	votes   map[storage.BrokerID]rangelog.Vote
-	events  chan func() []replication.Order // what came of orders; each is run by the one goroutine that owns the machine
+	events  chan func() []replication.Order // results of orders, run by the goroutine that owns machine
 	pending int
-	waits   int  // for a blocked range
-	hasSlot bool // it has a place at the desk
+	waits   int  // retries while blocked
+	hasSlot bool // in the seal queue
 }
 
-// runSealProtocol is one pass. Of gone, an operator has said that their brokers are gone for good. hold, if not nil, is asked to record the seal together with more.
+// runSealProtocol drives the seal state machine for one segment. gone lists the brokers that an operator has declared lost. hook is optional.
 func (c *Coordinator) runSealProtocol(ctx context.Context, id storage.SegmentID, why replication.Reason, gone []storage.BrokerID, hook sealHook) error {
 	t, err := c.deps.ControlPlane.CachedActiveTopic(id.Range.Topic)
 	if err != nil {
@@ -85,16 +84,16 @@ func (c *Coordinator) runSealProtocol(ctx context.Context, id storage.SegmentID,
 	}
 	seg := t.Segment(id)
 	if seg == nil || seg.State != metadata.SegmentOpen {
-		return nil // somebody was first
+		return nil // already sealed
 	}
 	if len(gone) == 0 {
 		if gone = c.listLostReplicas(seg); len(gone) > 0 {
 			why = replication.ReasonOperator
-			c.log.WarnContext(ctx, "a segment is closed at what is left of it: the disks of its other replicas were given up", "topic", t.Name, "segment", id.String(), "brokers", fmt.Sprint(gone))
+			c.log.WarnContext(ctx, "sealing a segment without the replicas that were declared lost", "topic", t.Name, "segment", id.String(), "brokers", fmt.Sprint(gone))
 		}
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	defer cancel() // what is still under way when the pass is over answers nobody
+	defer cancel() // abort calls that are still in flight
 	defer c.sealQueue.ClearPriority(id.Range)
 	p := &sealRun{
 		c: c, topic: t, seg: seg, why: why, gone: gone, hook: hook, machine: replication.NewSealer(seg.Replicas, int(seg.Quorum), why), votes: map[storage.BrokerID]rangelog.Vote{},
@@ -124,7 +123,7 @@ func (c *Coordinator) runSealProtocol(ctx context.Context, id storage.SegmentID,
 			}
 		}
 		if p.pending == 0 {
-			return fmt.Errorf("pass over %s ended without an order: %w", seg.ID, storage.ErrUnavailable)
+			return fmt.Errorf("seal of %s stalled without a next step: %w", seg.ID, storage.ErrUnavailable)
 		}
 		select {
 		case event := <-p.events:
@@ -151,7 +150,7 @@ func (p *sealRun) chooseTimeout(usual time.Duration, waitsFor ...storage.BrokerI
 	return usual
 }
 
-// acquireSlot takes a place at the desk, unless the pass has one.
+// acquireSlot waits for a slot in the seal queue, unless the run has one.
 func (p *sealRun) acquireSlot(ctx context.Context) error {
 	if p.hasSlot {
 		return nil
@@ -163,7 +162,7 @@ func (p *sealRun) acquireSlot(ctx context.Context) error {
 	return nil
 }
 
-// releaseSlot leaves the place to another pass.
+// releaseSlot frees the run's slot, if it has one.
 func (p *sealRun) releaseSlot() {
 	if p.hasSlot {
 		p.hasSlot = false
@@ -171,8 +170,7 @@ func (p *sealRun) releaseSlot() {
 	}
 }
 
-// listLostReplicas are the replicas of a segment whose disks an operator has given up with the recovery of the cluster, if the others are too few to close it without
-// a word about them.
+// listLostReplicas returns the replicas on disks that a cluster recovery declared lost, if the others are too few to seal the segment.
 func (c *Coordinator) listLostReplicas(seg *metadata.Segment) (gone []storage.BrokerID) {
 	st := c.deps.ControlPlane.CachedState()
 	for _, b := range seg.Replicas {
@@ -186,7 +184,7 @@ func (c *Coordinator) listLostReplicas(seg *metadata.Segment) (gone []storage.Br
 	return gone
 }
 
-// isSealed reports whether a segment is not open in the record any more. A topic that is being deleted has open ones, too.
+// isSealed reports whether the cached metadata no longer lists a segment as open. It also considers topics that are being deleted.
 func (c *Coordinator) isSealed(id storage.SegmentID) bool {
 	t, ok := c.deps.ControlPlane.CachedTopicByUID(id.Range.Topic)
 	if !ok {
@@ -197,10 +195,10 @@ func (c *Coordinator) isSealed(id storage.SegmentID) bool {
 }
 
 func (p *sealRun) wrapCanceled(ctx context.Context) error {
-	return fmt.Errorf("pass over %s: %w: %w", p.seg.ID, storage.ErrUnavailable, ctx.Err())
+	return fmt.Errorf("seal %s: %w: %w", p.seg.ID, storage.ErrUnavailable, ctx.Err())
 }
 
-// executeOrder does what the machine orders; what came of it arrives as an event.
+// executeOrder executes one order of the state machine. The result arrives as an event.
 func (p *sealRun) executeOrder(ctx context.Context, o replication.Order) (done bool, err error) {
 	switch o.Kind {
 	case replication.OrderStop:
@@ -208,11 +206,11 @@ func (p *sealRun) executeOrder(ctx context.Context, o replication.Order) (done b
 	case replication.OrderSeal:
 		return true, p.proposeSeal(ctx, o.Outcome)
 	case replication.OrderWait:
-		if p.c.isSealed(p.seg.ID) { // a racer's pass was first: replicas that it sealed or dropped never vote again
+		if p.c.isSealed(p.seg.ID) { // a concurrent seal won, and its replicas can no longer be fenced
 			return true, nil
 		}
 		p.c.setBlocked(p.seg.ID.Range, o.Blocked)
-		level := slog.LevelDebug // mostly it is over with the next round
+		level := slog.LevelDebug // the next attempt usually succeeds
 		if p.waits++; p.waits%warningRounds == firstWarningRound {
 			level = slog.LevelWarn
 		}
@@ -246,9 +244,9 @@ func (p *sealRun) executeOrder(ctx context.Context, o replication.Order) (done b
 	return false, nil
 }
 
-// awaitQuorum returns when as many of the set answer as an acknowledgement needs, or after a while.
+// awaitQuorum waits up to quorumWait for a write quorum of replicas to respond.
 func (p *sealRun) awaitQuorum(ctx context.Context) {
-	p.c.setBlocked(p.seg.ID.Range, fmt.Sprintf("fewer than %d of its replicas answer: waiting up to %v for more", p.seg.Quorum, quorumWait))
+	p.c.setBlocked(p.seg.ID.Range, fmt.Sprintf("fewer than %d of its replicas respond: waiting up to %v for more", p.seg.Quorum, quorumWait))
 	ctx, cancel := context.WithTimeout(ctx, quorumWait)
 	defer cancel()
 	for ctx.Err() == nil && !p.c.isSealed(p.seg.ID) {
@@ -269,7 +267,7 @@ func (p *sealRun) awaitQuorum(ctx context.Context) {
 	}
 }
 
-// scheduleEvent has an event come after a while.
+// scheduleEvent posts an event after a delay.
 func (p *sealRun) scheduleEvent(ctx context.Context, d time.Duration, event func() []replication.Order) {
 	p.pending++
 	p.c.spawn(func(context.Context) {
@@ -286,7 +284,7 @@ func (p *sealRun) postEvent(f func() []replication.Order) {
 	p.events <- f
 }
 
-// callReplica tells one broker what is wanted of it.
+// callReplica sends an order to one broker, and returns the event that applies its result.
 func (p *sealRun) callReplica(ctx context.Context, o replication.Order) func() []replication.Order {
 	m, id, b := p.machine, p.seg.ID, o.Broker
 	unreachable := func() []replication.Order {
@@ -350,7 +348,7 @@ func (p *sealRun) fenceReplica(ctx context.Context, w Replicas, b storage.Broker
 		p.c.avoidBrokers(p.seg.ID.Range, b)
 		return func() []replication.Order { return m.NoVote(b, err) }
 	}
-	p.c.log.DebugContext(ctx, "replica gives no vote", "segment", p.seg.ID.String(), "broker", b.String(), "error", err)
+	p.c.log.DebugContext(ctx, "failed to fence the replica", "segment", p.seg.ID.String(), "broker", b.String(), "error", err)
 	return func() []replication.Order {
 		if errors.Is(err, storage.ErrUnavailable) {
 			p.c.avoidBrokers(p.seg.ID.Range, b)
@@ -359,8 +357,7 @@ func (p *sealRun) fenceReplica(ctx context.Context, w Replicas, b storage.Broker
 	}
 }
 
-// proposeSeal proposes the seal. If another pass was first, its values stand and this one has nothing left to do. The next segment is opened by the
-// same command where brokers for it are there.
+// proposeSeal commits the seal to the metadata. If a concurrent seal won, its values apply. The same command opens the next segment if it can be placed.
 func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) error {
 	c := p.c
 	nonce, err := c.deps.ControlPlane.NewNonce()
@@ -388,7 +385,7 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 	}
 	sealed, err := c.deps.ControlPlane.SealSegment(ctx, cmd)
 	if err != nil && !errors.Is(err, storage.ErrConflict) {
-		return fmt.Errorf("record seal of %s: %w", p.seg.ID, err)
+		return fmt.Errorf("commit seal of %s: %w", p.seg.ID, err)
 	}
 	p.machine.Finish()
 	p.logSealed(ctx, sealed.Segment)
@@ -400,8 +397,7 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 	return nil
 }
 
-// shouldOpenNext reports whether the next segment is opened at once: not after a restart of everything, or where nothing was ever written, for then the
-// first produce opens it.
+// shouldOpenNext reports whether the seal also opens the next segment. After a restart or an empty segment, that is left to the first produce request.
 func (p *sealRun) shouldOpenNext(out replication.Outcome) bool {
 	switch p.why {
 	case replication.ReasonDelete, replication.ReasonRestart, replication.ReasonUnconfirmed, replication.ReasonOperator:
@@ -415,10 +411,10 @@ func (p *sealRun) logSealed(ctx context.Context, seg *metadata.Segment) {
 		return
 	}
 	level := slog.LevelInfo
-	if p.why == replication.ReasonRestart { // every open segment of the boot before: told in sum by the recovery
+	if p.why == replication.ReasonRestart { // this affects every open segment, and recovery logs a summary
 		level = slog.LevelDebug
 	}
-	p.c.log.Log(ctx, level, "segment closed", "topic", p.topic.Name, "segment", p.seg.ID.String(), "reason", string(p.why),
+	p.c.log.Log(ctx, level, "segment sealed", "topic", p.topic.Name, "segment", p.seg.ID.String(), "reason", string(p.why),
 		"state", seg.State.String(), "end", uint64(seg.End))
 }
 

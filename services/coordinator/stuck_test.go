@@ -243,7 +243,7 @@ func TestDeletedTopicWaitsQuietly(t *testing.T) {
 		c.spawn(c.reconcileLoop)
 		after(5*time.Minute - time.Second)
 		synctest.Wait()
-		if n := strings.Count(log.String(), "its data not yet"); n != 5 {
+		if n := strings.Count(log.String(), "failed to remove the data"); n != 5 {
 			t.Errorf("told %d times in five minutes", n)
 		}
 		w.Do(func() { w.Brokers[brokerC].Unreachable = false })

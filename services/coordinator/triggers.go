@@ -11,17 +11,16 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// sealInputs is what decides whether the open segment of a range is closed.
+// sealInputs holds the facts that decide whether an open segment is sealed.
 type sealInputs struct {
 	brokers map[storage.BrokerID]placement.Broker
 	boot    storage.Boot // of its primary, as registered now
-	resize  bool         // the set has not the size that the policy wants, and may be changed: see history
-	// next is where the next segment would go, and by which policy. It is only asked if that decides.
+	resize  bool         // see history.shouldResize
+	// next returns the policy and placement of the next segment. It is called only when needed.
 	next func() (root.Policy, []storage.BrokerID, error)
 }
 
-// findSealReason says why an open segment is due for a pass, or nothing: it cannot be served any more, or the next one would be better off. One that serves is not closed
-// while there are no brokers for the next one. What only its primary knows (size, age, want of a quorum) comes by RequestPass.
+// findSealReason returns why an open segment must be sealed, or "": it can no longer be served, or a new one would be placed better. A working segment stays open while the next one cannot be placed. The primary reports size, age and a lost quorum through RequestSeal.
 func (s *sealInputs) findSealReason(seg *metadata.Segment) replication.Reason {
 	primary := s.brokers[seg.Primary()]
 	there, writable := placement.CountAvailable(seg.Replicas, s.brokers)
@@ -32,7 +31,7 @@ func (s *sealInputs) findSealReason(seg *metadata.Segment) replication.Reason {
 		return replication.ReasonPrimaryGone
 	case primary.Failed:
 		return replication.ReasonFailed
-	case there < int(seg.Quorum): // its primary finds that out only when somebody writes
+	case there < int(seg.Quorum): // an idle primary does not notice this
 		return replication.ReasonPrimaryGone
 	}
 	impaired, draining := !primary.Writable() || writable < int(seg.Quorum), false
@@ -59,19 +58,18 @@ func (s *sealInputs) findSealReason(seg *metadata.Segment) replication.Reason {
 // rollEvery bounds how often a range is rolled because its set is too small (INV-M8).
 const rollEvery = 10 * time.Minute
 
-// history is what a coordinator remembers of the brokers from one look to the next.
+// history tracks broker availability over time, to debounce flapping brokers.
 type history struct {
 	settle time.Duration // see Config.SettleTime
 
 	mu     sync.Mutex
-	enough [root.MaxReplicationFactor + 1]time.Time // since when at least so many brokers are there; zero: they are not
-	drains map[storage.BrokerID]bool                // who was draining at the last look
+	enough [root.MaxReplicationFactor + 1]time.Time // since when at least i brokers have been eligible, or zero
+	drains map[storage.BrokerID]bool                // draining at the last observation
 	failed map[storage.BrokerID]time.Time           // since when the storage of brokers is known to have failed
 	rolled map[storage.RangeID]time.Time            // last roll for a set that was too small
 }
 
-// observeBrokers takes in a look: since when as many brokers are there as a policy may want replicas. That an operator activates one is an order: nobody waits whether it
-// stays, and ranges that were rolled lately may be rolled again.
+// observeBrokers updates the history. If an operator has activated a broker, the settle time and the roll interval are waived.
 func (h *history) observeBrokers(brokers []placement.Broker, now time.Time) {
 	fit, drains, activated, failed := 0, map[storage.BrokerID]bool{}, false, map[storage.BrokerID]time.Time{}
 	h.mu.Lock()
@@ -108,7 +106,7 @@ func (h *history) observeBrokers(brokers []placement.Broker, now time.Time) {
 	}
 }
 
-// shouldResize reports whether a set is smaller than the policy wants although enough brokers have been there for a while, or larger.
+// shouldResize reports whether to roll a segment because its replica set does not match the policy and enough brokers are available.
 func (h *history) shouldResize(seg *metadata.Segment, policy root.Policy, now time.Time) bool {
 	changed := int(seg.ReplicationFactor) != policy.ReplicationFactor || int(seg.Quorum) != policy.Quorum()
 	if seg.N() >= policy.ReplicationFactor && !changed {
@@ -125,14 +123,14 @@ func (h *history) shouldResize(seg *metadata.Segment, policy root.Policy, now ti
 	return true
 }
 
-// markResized notes that a range is rolled for its size.
+// markResized records that a range was rolled to resize its replica set.
 func (h *history) markResized(id storage.RangeID, now time.Time) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.rolled[id] = now
 }
 
-// failedFor is for how long the storage of a broker is known to have failed; 0: it has not.
+// failedFor returns how long a broker's storage has been known to have failed, or 0.
 func (h *history) failedFor(b storage.BrokerID, now time.Time) time.Duration {
 	h.mu.Lock()
 	defer h.mu.Unlock()

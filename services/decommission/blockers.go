@@ -49,8 +49,7 @@ func (s *Service) findBlockers(b root.Broker) (out blockers) {
 	return out
 }
 
-// findOfflineHolders are the brokers that are away and hold copies of segments of which a broker that leaves has one, too: until theirs are there, or given up, it keeps
-// its own.
+// findOfflineHolders returns the offline brokers that share a sealed segment with broker id. It keeps those replicas until they return or are decommissioned.
 func (s *Service) findOfflineHolders(id storage.BrokerID, brokers []placement.Broker) (out []storage.BrokerID) {
 	for _, o := range brokers {
 		if o.ID == id || !o.Absent {
@@ -70,7 +69,7 @@ func (s *Service) findOfflineHolders(id storage.BrokerID, brokers []placement.Br
 	return out
 }
 
-// replicationFactorOf is how many copies the policy of a topic asks for; 0: it does not exist.
+// replicationFactorOf returns the replication factor of a topic, or 0 if its policy does not exist.
 func (s *Service) replicationFactorOf(t *metadata.Topic) int {
 	policy, resolved := s.deps.ControlPlane.CachedPolicyOf(t)
 	if !resolved {
@@ -79,8 +78,7 @@ func (s *Service) replicationFactorOf(t *metadata.Topic) int {
 	return policy.ReplicationFactor
 }
 
-// countUnplaceable counts the segments with a copy on a broker for which the other brokers that can hold one are too few: the copy stays until that changes. An
-// open one is closed before it leaves, and then is as the others.
+// countUnplaceable counts the segments, open or sealed, whose replica on a broker cannot move because too few other brokers are eligible.
 func countUnplaceable(id storage.BrokerID, topics []*metadata.Topic, brokers []placement.Broker, copies func(*metadata.Topic) int) (n int) {
 	able := 0
 	for _, b := range brokers {
@@ -103,7 +101,7 @@ func countUnplaceable(id storage.BrokerID, topics []*metadata.Topic, brokers []p
 	return n
 }
 
-// countReplicas counts open segments with a replica on a broker, and closed ones with a copy there.
+// countReplicas counts the open and the sealed segments with a replica on a broker.
 func countReplicas(id storage.BrokerID, topics []*metadata.Topic) (open, closed int) {
 	for _, t := range topics {
 		o, c := t.CountReplicasOn(id)

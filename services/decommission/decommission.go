@@ -66,7 +66,7 @@ func (s *Service) Run(ctx context.Context) {
 			}
 			waiting[b.ID] = cmp.Or(s.tryRemove(ctx, b), logged[b.ID])
 			if waiting[b.ID] != logged[b.ID] {
-				s.deps.Logger.InfoContext(ctx, "decommission waits", "broker", b.ID.String(), "for", waiting[b.ID])
+				s.deps.Logger.InfoContext(ctx, "decommission is waiting", "broker", b.ID.String(), "for", waiting[b.ID])
 			}
 		}
 		logged = waiting
@@ -90,8 +90,7 @@ func (s *Service) tryRemove(ctx context.Context, b root.Broker) string {
 	return ""
 }
 
-// canRemove reads every vnode anew and reports whether nothing names a broker any more: what this broker has applied may be old, and a broker that is
-// removed is gone for ever.
+// canRemove confirms with a linearizable read that a broker holds no replica. The cache may be stale, and removal is permanent.
 func (s *Service) canRemove(ctx context.Context, id storage.BrokerID) bool {
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
@@ -109,7 +108,7 @@ func checkNoReplicas(ctx context.Context, id storage.BrokerID, readAll func(cont
 		return err
 	}
 	if open, closed := countReplicas(id, slices.Collect(all.Topics())); open+closed > 0 {
-		return fmt.Errorf("%d open segments and %d copies are there: %w", open, closed, storage.ErrConflict)
+		return fmt.Errorf("the broker still holds %d open and %d sealed segments: %w", open, closed, storage.ErrConflict)
 	}
 	return nil
 }

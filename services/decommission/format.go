@@ -15,26 +15,26 @@ func (s *Service) DescribeBlockers(b root.Broker) []string { return s.findBlocke
 // format returns one phrase per blocker. A decommissioning broker always gets at least one, so that it never appears to be stuck without a reason.
 func (b blockers) format(state root.BrokerState) (out []string) {
 	if state == root.BrokerDecommissioning && b.isEmpty() {
-		return []string{"its removal from all metadata groups, each of which needs a quorum for that"}
+		return []string{"its removal from all metadata groups, which requires a quorum in each"}
 	}
 	if b.open > 0 {
-		out = append(out, fmt.Sprintf("open segments with a replica there: %d", b.open))
+		out = append(out, fmt.Sprintf("open segments with a replica on it: %d", b.open))
 	}
 	if b.sealed > 0 {
-		out = append(out, fmt.Sprintf("sealed segments with a copy there: %d", b.sealed))
+		out = append(out, fmt.Sprintf("sealed segments with a replica on it: %d", b.sealed))
 	}
 	if len(b.offlineHolders) > 0 {
 		var ids []string
 		for _, id := range b.offlineHolders {
 			ids = append(ids, id.String())
 		}
-		out = append(out, fmt.Sprintf("other copies of them are on brokers that are away: start %s, or decommission what will never come back", strings.Join(ids, ", ")))
+		out = append(out, fmt.Sprintf("other replicas of those are on offline brokers: start %s, or decommission any that are permanently lost", strings.Join(ids, ", ")))
 	}
 	if b.unplaceable > 0 {
-		out = append(out, fmt.Sprintf("for %d of these no other broker can hold the copy: add one, or lower replication_factor", b.unplaceable))
+		out = append(out, fmt.Sprintf("no other broker can take %d of those replicas: add a broker, or lower replication_factor", b.unplaceable))
 	}
 	if b.raftGroups > 0 {
-		text := fmt.Sprintf("votes in metadata groups: %d", b.raftGroups)
+		text := fmt.Sprintf("metadata groups in which it is a voter: %d", b.raftGroups)
 		for _, why := range slices.Sorted(maps.Keys(b.raftWaits)) {
 			if why != "" {
 				text += fmt.Sprintf(" (%d wait for %s)", b.raftWaits[why], why)

@@ -104,7 +104,7 @@ func (s *Server) Handler() http.Handler {
 				text += more + "\n"
 			}
 			if _, err := w.Write([]byte(text)); err != nil {
-				s.deps.Logger.DebugContext(r.Context(), "health answer not sent", "error", err)
+				s.deps.Logger.DebugContext(r.Context(), "failed to send the probe response", "error", err)
 			}
 		}
 	}
@@ -124,12 +124,12 @@ func (s *Server) Handler() http.Handler {
 	return mux
 }
 
-// restrictToLoopback keeps callers of other machines from what shows a broker's memory and takes its time, unless the configuration lets them.
+// restrictToLoopback rejects remote callers unless Config.Profiling is set. Profiles expose memory and cost CPU.
 func (s *Server) restrictToLoopback(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		host, _, err := net.SplitHostPort(r.RemoteAddr)
 		if !s.cfg.Profiling && (err != nil || !transport.IsLoopback(host)) {
-			http.Error(w, "profiles are for callers of this machine; profiling: true serves them to others", http.StatusForbidden)
+			http.Error(w, "profiles are served only on loopback; set profiling: true to allow remote access", http.StatusForbidden)
 			return
 		}
 		next.ServeHTTP(w, r)

@@ -17,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// pageTopics is how many topics the page shows at once.
+// pageTopics is the number of topics per page.
 const pageTopics = 100
 
 //go:embed page.html
@@ -25,7 +25,7 @@ var pageText string
 
 var pageTemplate = template.Must(template.New("page").Parse(pageText))
 
-// overview is what the page shows. Without an ID the broker starts, and there is no more to show.
+// overview is the data of the status page. ID is empty during startup.
 type overview struct {
 	Health, Faults       string
 	ID, Version, Cluster string
@@ -47,7 +47,7 @@ type pageTopic struct {
 	Blocked          string
 }
 
-// servePage shows a person what this broker knows. It asks nobody, so it comes also where the others are gone.
+// servePage renders the status page from local state only.
 func (s *Server) servePage(w http.ResponseWriter, r *http.Request) {
 	o := overview{Health: "Ready"}
 	if err := s.ReadyForReads(); err != nil {
@@ -58,15 +58,15 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request) {
 	}
 	var out bytes.Buffer
 	if err := pageTemplate.Execute(&out, o); err != nil {
-		s.deps.Logger.ErrorContext(r.Context(), "the page cannot be made", "error", err)
-		http.Error(w, "the page cannot be made; the broker's log says why", http.StatusInternalServerError)
+		s.deps.Logger.ErrorContext(r.Context(), "failed to render the status page", "error", err)
+		http.Error(w, "failed to render the status page; see the broker's log", http.StatusInternalServerError)
 		return
 	}
 	w.Header().Set("Content-Type", "text/html; charset=utf-8")
 	w.Header().Set("Cache-Control", "no-store")
 	w.Header().Set("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'; form-action 'self'; frame-ancestors 'none'")
 	if _, err := w.Write(out.Bytes()); err != nil {
-		s.deps.Logger.DebugContext(r.Context(), "page not sent", "error", err)
+		s.deps.Logger.DebugContext(r.Context(), "failed to send the status page", "error", err)
 	}
 }
 
@@ -80,7 +80,7 @@ func (s *Server) fillOverview(o *overview, prefix, after string) {
 	for _, m := range s.broker.ControlPlane.CachedState().Brokers {
 		e := pageBroker{ID: m.ID.String(), State: m.State.String()}
 		if s.broker.Presence.Absent(m.ID) > 0 {
-			e.State += ", away"
+			e.State += ", offline"
 		} else if reason := s.broker.Health.Reason(m.ID); reason != "" {
 			e.State += ", degraded: " + reason
 		}
@@ -106,7 +106,7 @@ func (s *Server) fillOverview(o *overview, prefix, after string) {
 	}
 }
 
-// formatRates words how much is written to a topic and read from it here; nothing where there is none.
+// formatRates returns a topic's write and read rates on this broker, or "" for an idle direction.
 func (s *Server) formatRates(topic storage.TopicUID) (written, read string) {
 	words := func(r Rate) string {
 		if r.Records < 0.1 {
@@ -118,7 +118,7 @@ func (s *Server) formatRates(topic storage.TopicUID) (written, read string) {
 	return words(w), words(r)
 }
 
-// ListTopics are the topics that this broker knows of, by name.
+// ListTopics returns all cached topics, sorted by name.
 func (s *Server) ListTopics() (out []*metadata.Topic) {
 	for _, v := range s.broker.ControlPlane.Vnodes() {
 		out = append(out, s.broker.ControlPlane.CachedTopics(v)...)

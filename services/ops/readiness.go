@@ -8,7 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Ready is nil while the broker serves, and else says what it waits for. With storage.ErrDiskFull it reads only, which /readyz takes as ready. Safe for concurrent use, and before Run.
+// Ready returns nil while the broker serves requests, and otherwise the reason. With storage.ErrDiskFull it still serves reads.
 func (s *Server) Ready() error {
 	if err := s.deps.Starting(); err != nil {
 		return err
@@ -32,17 +32,17 @@ func (s *Server) Ready() error {
 	case s.broker.Store.Failed() != nil:
 		return errors.New("storage has failed")
 	case !s.broker.Settled():
-		return errors.New("replicas of the last start are being verified")
+		return errors.New("verifying replicas after the restart")
 	case s.checkDiskFull():
 		free, _ := s.broker.DiskSpace()
-		return fmt.Errorf("%w: %d bytes are free, which is too little above the reserve: nothing new is taken here, reads go on", storage.ErrDiskFull, free)
+		return fmt.Errorf("%w: only %d bytes are free, too close to the reserve: writes are rejected, reads continue", storage.ErrDiskFull, free)
 	case s.broker.RaftFull():
-		return fmt.Errorf("%w: no room is left for the Raft log in %s: free some; no topic can be made, and no new segment is headed here", storage.ErrDiskFull, s.broker.RaftDir)
+		return fmt.Errorf("%w: no space for the Raft log in %s: this broker cannot create topics or become a primary until space is freed", storage.ErrDiskFull, s.broker.RaftDir)
 	}
 	return nil
 }
 
-// ReadyForReads is Ready for who sends readers here: with a full disk there is as much to read as before, and who writes is told.
+// ReadyForReads is like Ready, but accepts a full disk: reads still work, and producers get an error. It backs /readyz.
 func (s *Server) ReadyForReads() error {
 	err := s.Ready()
 	if errors.Is(err, storage.ErrDiskFull) {
@@ -51,14 +51,14 @@ func (s *Server) ReadyForReads() error {
 	return err
 }
 
-// describeWarnings are what a person should look at though the broker serves.
+// describeWarnings returns the problems of a ready broker, one per line.
 func (s *Server) describeWarnings() string {
 	out := s.broker.GossipFault()
 	if err := s.Ready(); errors.Is(err, storage.ErrDiskFull) {
 		out = strings.TrimPrefix(out+"\n"+err.Error(), "\n")
 	}
 	if st := s.broker.ControlPlane.Status(); st.Leaderless > 0 {
-		out = strings.TrimPrefix(fmt.Sprintf("%s\n%d of %d metadata groups have no leader that this broker can reach: their topics can't be used here, see `malachi cluster status`", out, st.Leaderless, len(st.Vnodes)), "\n")
+		out = strings.TrimPrefix(fmt.Sprintf("%s\n%d of %d metadata groups have no leader that this broker can reach: their topics are unavailable here; see `malachi cluster status`", out, st.Leaderless, len(st.Vnodes)), "\n")
 	}
 	return out
 }
@@ -73,7 +73,7 @@ func (s *Server) checkStartup() error {
 	return nil
 }
 
-// checkDiskFull looks now: who asks has just met it, perhaps.
+// checkDiskFull measures the free space now, and reports whether the data disk is full.
 func (s *Server) checkDiskFull() bool {
 	s.broker.Store.CheckSpace()
 	return s.broker.Store.DiskFull()

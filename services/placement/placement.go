@@ -1,9 +1,6 @@
-// Package placement decides which brokers hold a segment, or vote in a Raft group. It is PURE: a function of its arguments, the same on
-// every broker and at every call.
+// Package placement chooses the replicas of a segment and the voters of a Raft group. It is pure, so every broker gets the same result from the same arguments.
 //
-// It is rendezvous hashing: each broker has a score per key, drawn from both, and the highest scores win. So a broker that comes or goes
-// changes only the choices that it is or was part of, and one that flaps finds the choices it had. On top of the scores, a choice takes one
-// broker of each domain (the brokers of one attribute value, such as a zone) before it takes a second of any.
+// It uses rendezvous hashing: each broker has a score per key, and the highest scores win. A broker that joins or leaves affects only the placements that include it, and one that returns gets the same ones back. Every failure domain, such as a zone, gets one replica before any gets a second.
 package placement
 
 import (
@@ -18,19 +15,19 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Broker is a candidate. One that is Absent, Failed, Draining or Skewed is never chosen; it only counts in what an error says.
+// Broker is a candidate for placement. One that is Absent, Failed, Draining or Skewed is never chosen.
 type Broker struct {
 	ID         storage.BrokerID
 	Attributes map[string]string
-	// Absent: membership does not see it.
+	// Absent means that the broker is offline.
 	Absent bool
-	// Draining, also for one that is being decommissioned: it takes nothing new.
+	// Draining means that it is draining or decommissioning.
 	Draining bool
 	// Skewed: its clock is too far from the others'.
 	Skewed bool
 	// Failed: its storage has failed.
 	Failed bool
-	// Full: its disk has no room. See Penalty.
+	// Full means that its disk is full. See Penalty.
 	Full bool
 	// Degraded: its disk hangs, or not all brokers can talk to it. See Penalty.
 	Degraded bool
@@ -56,26 +53,23 @@ func (b Broker) Penalty(avoid map[storage.BrokerID]bool) int {
 // Fit reports whether a broker may be chosen.
 func (b Broker) Fit() bool { return !b.Absent && !b.Failed && !b.Draining && !b.Skewed }
 
-// Rules say what a choice must be like. The zero value asks for nothing but the scores.
+// Rules constrain a placement. The zero value uses only the scores.
 type Rules struct {
-	// SpreadBy is the attribute whose values are the domains. Empty: every broker is a domain of its own. Brokers without the attribute
-	// are spread as one domain together, which counts for no MinDomains: where they are is not known.
+	// SpreadBy is the attribute that defines failure domains. If it is empty, each broker is its own domain. Brokers without the attribute form one domain, which does not count toward MinDomains.
 	SpreadBy string
-	// MinDomains is how many domains the choice should reach. 0 and 1 ask for nothing.
+	// MinDomains is the number of failure domains to reach. 0 and 1 impose no constraint.
 	MinDomains int
-	// Hard refuses a choice that reaches fewer than MinDomains; else MinDomains is a wish, which spreading fulfils where it can be.
+	// Hard makes MinDomains a requirement instead of best effort.
 	Hard bool
-	// Min is the smallest choice that is of use, such as the quorum of a segment; fewer are refused. 0 stands for 1.
+	// Min is the minimum number of brokers, such as the quorum of a segment. 0 means 1.
 	Min int
-	// Avoid are brokers that failed lately: taken only where there are no others, and first only if there is no other to be first.
+	// Avoid marks recently failed brokers. They are chosen, or made the primary, only as a last resort.
 	Avoid map[storage.BrokerID]bool
-	// Keep are brokers that hold the thing already, such as the copies that heal adds to. Those that may be chosen are, before any other,
-	// so a choice that keeps moves nothing that need not move.
+	// Keep lists the current holders. Eligible ones are chosen first, so that no data moves needlessly.
 	Keep []storage.BrokerID
 }
 
-// KeyOfSegment is the key under which a segment's set is chosen. The segments of one range have keys of their own, so new brokers take
-// part in the next roll.
+// KeyOfSegment returns the placement key of a segment. Each segment has its own, so new brokers get load at the next roll.
 func KeyOfSegment(id storage.SegmentID) uint64 {
 	var b [40]byte
 	copy(b[:16], id.Range.Topic[:])
@@ -94,7 +88,7 @@ func KeyOfGroup(group uint64) uint64 {
 	return xxhash.Sum64(b[:])
 }
 
-// score is the broker's draw for the key.
+// score returns the rendezvous hash of a broker for a key.
 func score(key uint64, id storage.BrokerID) uint64 {
 	var b [16]byte
 	binary.LittleEndian.PutUint64(b[:], key)
@@ -102,14 +96,14 @@ func score(key uint64, id storage.BrokerID) uint64 {
 	return xxhash.Sum64(b[:])
 }
 
-// Shortage is why nothing was chosen. It is storage.ErrUnavailable: brokers that come back change it.
+// Shortage is the error for too few eligible brokers or domains. It wraps storage.ErrUnavailable, because brokers may return.
 type Shortage struct {
-	// Wanted is the least number of brokers, Fit how many may be chosen.
+	// Wanted is the minimum number of brokers, and Fit the number of eligible ones.
 	Wanted, Fit int
 	// WantedDomains and Domains are the same for the values of SpreadBy; WantedDomains is 0 where none are demanded.
 	SpreadBy               string
 	WantedDomains, Domains int
-	// Why the others may not be chosen.
+	// The ineligible brokers, by reason.
 	Absent, Draining, Skewed, Failed int
 }
 
@@ -140,7 +134,7 @@ func (s *Shortage) Unwrap() error { return storage.ErrUnavailable }
 func Choose(key uint64, brokers []Broker, n int, rules Rules) ([]storage.BrokerID, error) {
 	least := max(rules.Min, 1)
 	if n < least {
-		return nil, fmt.Errorf("a choice of %d brokers, of at least %d: %w", n, least, storage.ErrInvalid)
+		return nil, fmt.Errorf("placement of %d brokers is below the minimum of %d: %w", n, least, storage.ErrInvalid)
 	}
 	c := chooser{rules: rules, short: Shortage{Wanted: least, SpreadBy: rules.SpreadBy}}
 	if err := c.scoreCandidates(key, brokers); err != nil {
@@ -223,13 +217,13 @@ func (c *chooser) scoreCandidates(key uint64, brokers []Broker) error {
 	return nil
 }
 
-// selectBrokers takes the kept, then the good, then the avoided, each with the domains in mind, and puts the first in its place.
+// selectBrokers picks the current holders and then the others by ascending penalty, and sorts the primary first.
 func (c *chooser) selectBrokers(n int) {
 	c.addEligible(n, func(b candidate) bool { return b.kept })
 	for penalty := range maxPenalty + 1 {
 		c.addEligible(n, func(b candidate) bool { return b.penalty == penalty })
 	}
-	for c.countDomains() < c.short.WantedDomains && c.swapForNewDomain() { // a hard rule counts for more than what failed lately
+	for c.countDomains() < c.short.WantedDomains && c.swapForNewDomain() { // a hard rule overrides penalties
 	}
 	slices.SortFunc(c.chosen, func(a, b candidate) int {
 		return cmp.Or(cmp.Compare(a.penalty, b.penalty), cmp.Compare(b.score, a.score), cmp.Compare(a.id, b.id))
@@ -255,7 +249,7 @@ func (c *chooser) addEligible(n int, eligible func(candidate) bool) {
 	}
 }
 
-// swapForNewDomain puts the best broker of a domain that is not reached in the place of the lowest that shares its domain; kept ones go last.
+// swapForNewDomain replaces a broker that shares its domain with the best broker of an unused domain. It replaces current holders last.
 func (c *chooser) swapForNewDomain() bool {
 	in := slices.IndexFunc(c.fit, func(b candidate) bool { return b.domain != "" && c.domains[b.domain] == 0 })
 	if in < 0 {

@@ -14,70 +14,69 @@ import (
 	"github.com/malachilog/malachi/storage/producers"
 )
 
-// write is one batch of a request on its way into the log, or a part of one that was cut.
+// write is one batch of a request, or one part of a batch that was split.
 type write struct {
-	index   int     // in the request: of the batch, or of its first record
-	indexes []int32 // of the request's records, if it carried records; of a part: the places of its records in the batch, or in the request
+	index   int     // index in the request of the batch, or of its first record
+	indexes []int32 // indexes of its records in the request or in the original batch
 	header  batch.Header
 	data    []byte
-	parent  *write   // of a part: what it was cut from
-	parts   []*write // of one that was cut: each has an outcome of its own
+	parent  *write   // the batch that this part was split from
+	parts   []*write // set if it was split; each part has its own outcome
 
 	state         state
-	segment       *metadata.Segment // that it was given to last
-	nextSegment   *metadata.Segment // that it is to be given to: it is known to be served
-	rangeID       storage.RangeID   // that it was to be given to last
-	awaitsSegment bool              // its range has no segment that takes it: see call.seek
-	appendTime    storage.Time      // written: when
-	duplicate     bool              // written: by an earlier attempt
-	err           error             // refused, unknown: why; else what kept it from being written so far
+	segment       *metadata.Segment // where it was last submitted
+	nextSegment   *metadata.Segment // where to submit it next; known to be served
+	rangeID       storage.RangeID   // the range that it was last routed to
+	awaitsSegment bool              // see startSegmentLookup
+	appendTime    storage.Time      // set once written
+	duplicate     bool              // an earlier attempt stored it
+	err           error             // the final error, or the latest retriable one
 }
 
-// state is how far a write is. The last three are outcomes.
+// state is the progress of a write. The last three states are final.
 type state int
 
 const (
-	waiting    state = iota // to be given to a primary
+	waiting    state = iota // not submitted yet
 	submitted               // a primary has it
-	needsRetry              // a primary had it and did not append it: it is sent again, by another route
-	written                 // a quorum has it on stable storage
-	rejected                // nothing of it is in the log
-	unknown                 // it may be in the log
+	needsRetry              // a primary did not append it; it needs another route
+	written                 // a quorum has fsynced it
+	rejected                // none of it is stored
+	unknown                 // it may be stored
 )
 
-// call is one request on its way into the log. All of it belongs to the goroutine of the request, but for the answers of primaries, and what became of looking for the
-// next segment of a range: they come on others. No range waits for another one.
+// call is the state of one produce request. The request's goroutine owns it, except for the append and lookup results, which other goroutines post under mu. No range waits for another.
 type call struct {
 	s              *Service
 	topic          storage.TopicUID
 	name           string // of the topic
 	strict         bool   // every record must be stored, so a blocked range is waited for
 	writes         []*write
-	pending        int      // writes, and parts of them, without an outcome
-	retries        []*write // to be sent again in the next round
-	retriesChanged bool     // some of them were not looked at since they came, or since they wait no longer
+	pending        int      // writes and parts without an outcome
+	retries        []*write // to send in the next round
+	retriesChanged bool     // some retries may have become ready
 	inFlight       map[storage.RangeID]rangeInFlight
 
-	topicDeleted bool // a write was refused for that reason
+	topicDeleted bool // a write was rejected for that reason
 
-	lookingUp   map[storage.RangeID]bool // whose next segment is looked for
+	lookingUp   map[storage.RangeID]bool // ranges with a segment lookup in progress
 	lookups     sync.WaitGroup
-	lookupSlots chan struct{} // for those that are at work
+	lookupSlots chan struct{} // limits concurrent lookups
 
 	mu            sync.Mutex
 	appendResults []appendResult
 	lookupResults []lookupResult
-	resultReady   chan struct{} // has a token when an answer has come, or a segment was found
+	resultReady   chan struct{} // signaled when a result is posted
 }
 
-// rangeInFlight is what is under way to a range: how many writes, and to which segment of it.
+// rangeInFlight counts the in-flight writes to one range, and names their segment.
 type rangeInFlight struct {
 	writes int
 	to     storage.SegmentID
 	slice  storage.Slice // of the range
 }
 
-// appendResult is what a primary says of a write.
+// appendResult is a primary's response to a write.
 type appendResult struct {
 	w         *write
 	at        storage.Time
@@ -85,7 +84,7 @@ type appendResult struct {
 	err       error
 }
 
-// lookupResult is what became of looking for the next segment of a range. None and no error: it is time to look at its record again.
+// lookupResult is the result of looking up a range's next segment. With neither segment nor error, the caller rechecks the metadata.
 type lookupResult struct {
 	rangeID storage.RangeID
 	head    *metadata.Segment
@@ -106,7 +105,7 @@ func (c *call) run(ctx context.Context) {
 			c.sendWrite(ctx, w)
 		}
 	}
-	c.lookups.Wait() // they end with ctx, and say what the range waits for
+	c.lookups.Wait() // they end with ctx, and report why the range is blocked
 	c.drainResults()
 	for _, w := range c.retries {
 		c.rejectWrite(w, wrapBlocked(wrapTimeout(w.err)))
@@ -114,13 +113,13 @@ func (c *call) run(ctx context.Context) {
 	for _, whole := range c.writes {
 		for _, w := range whole.leafWrites() {
 			if w.state < written {
-				c.finishWrite(w, unknown, fmt.Errorf("no answer from a quorum within the deadline: %w", storage.ErrOutcomeUnknown))
+				c.finishWrite(w, unknown, fmt.Errorf("timed out waiting for a quorum of replicas: %w", storage.ErrOutcomeUnknown))
 			}
 		}
 	}
 }
 
-// nextRound waits for writes that are to be sent again, and returns them in the request's order. None: all have an outcome, or ctx is over.
+// nextRound waits for writes to retry and returns them in request order. It returns nil when all writes are final or ctx is done.
 func (c *call) nextRound(ctx context.Context) []*write {
 	for c.pending > 0 && ctx.Err() == nil {
 		if round := c.takeReadyRetries(); len(round) > 0 {
@@ -131,7 +130,7 @@ func (c *call) nextRound(ctx context.Context) []*write {
 	return nil
 }
 
-// takeReadyRetries takes out what is to be sent again and need not wait, in the request's order.
+// takeReadyRetries removes and returns the retries that need not wait, in request order.
 func (c *call) takeReadyRetries() (round []*write) {
 	if !c.retriesChanged {
 		return nil
@@ -149,7 +148,7 @@ func (c *call) takeReadyRetries() (round []*write) {
 	return round
 }
 
-// postResult leaves the answer of a primary for the request's goroutine. It may be called from any goroutine, also after the request has ended.
+// postResult passes a primary's response to the request's goroutine. Any goroutine may call it, even after the request has ended.
 func (c *call) postResult(a appendResult) {
 	c.mu.Lock()
 	c.appendResults = append(c.appendResults, a)
@@ -164,7 +163,7 @@ func (c *call) signalResult() {
 	}
 }
 
-// awaitResult waits for an answer and takes it in. False: ctx was over first.
+// awaitResult waits for results and processes them. It returns false if ctx ends first.
 func (c *call) awaitResult(ctx context.Context) bool {
 	select {
 	case <-c.resultReady:
@@ -175,7 +174,7 @@ func (c *call) awaitResult(ctx context.Context) bool {
 	}
 }
 
-// drainResults takes in the answers that have come.
+// drainResults processes all posted append and lookup results.
 func (c *call) drainResults() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -200,7 +199,7 @@ func (c *call) drainResults() {
 	c.lookupResults = c.lookupResults[:0]
 }
 
-// resumeWaiting lets the writes go on that wait for a range's next segment, or refuses them.
+// resumeWaiting releases or rejects the writes that were waiting for a segment lookup.
 func (c *call) resumeWaiting(f lookupResult) {
 	delete(c.lookingUp, f.rangeID)
 	c.retriesChanged = true
@@ -213,24 +212,24 @@ func (c *call) resumeWaiting(f lookupResult) {
 	})
 }
 
-// markInFlight notes that a primary has a write.
+// markInFlight records that a write was submitted to a primary.
 func (c *call) markInFlight(w *write, r *metadata.Range) {
 	w.state = submitted
 	c.inFlight[r.ID] = rangeInFlight{c.inFlight[r.ID].writes + 1, w.segment.ID, r.Slice}
 }
 
-// queueRetry has a write sent in another round.
+// queueRetry schedules a write for the next round.
 func (c *call) queueRetry(w *write) {
 	c.retries, c.retriesChanged = append(c.retries, w), true
 }
 
-// retryElsewhere has a write sent again in the next round. The segment that it was given to is not tried again before it is known to be served.
+// retryElsewhere schedules a retry that avoids the write's last segment until that is known to be served.
 func (c *call) retryElsewhere(w *write) {
 	w.state = needsRetry
 	c.queueRetry(w)
 }
 
-// splitInHalves has the halves of a write sent, each by itself: its range knows a part of it.
+// splitInHalves retries the two halves of a write separately, because its range has already stored part of it.
 func (c *call) splitInHalves(w *write) {
 	low, high := producers.Halves(&w.header)
 	parts, err := splitWrite(w, []storage.Slice{low, high})
@@ -245,17 +244,17 @@ func (c *call) splitInHalves(w *write) {
 	}
 }
 
-// rejectWrite ends a write of which nothing was appended.
+// rejectWrite fails a write of which nothing was appended.
 func (c *call) rejectWrite(w *write, err error) { c.finishWrite(w, rejected, err) }
 
-// finishWrite gives a write its outcome.
+// finishWrite sets the final state of a write.
 func (c *call) finishWrite(w *write, s state, err error) {
 	w.state, w.err = s, err
 	c.pending--
 	c.topicDeleted = c.topicDeleted || errors.Is(err, storage.ErrTopicNotFound)
 }
 
-// replaceWithParts puts parts in the place of a write, each with an outcome of its own. A part that is cut again gives its place to its own parts.
+// replaceWithParts replaces a write with its parts. The parts of a part are attached directly to the original batch.
 func (c *call) replaceWithParts(w *write, parts []*write) {
 	whole := w
 	if w.parent != nil {
@@ -269,8 +268,7 @@ func (c *call) replaceWithParts(w *write, parts []*write) {
 	c.pending += len(parts) - 1
 }
 
-// wouldOvertake reports whether a write that is given to a segment now could get before one that is under way to its range, or to one that the range has followed. What
-// goes to the same segment on this broker keeps its order by itself. What goes to another broker, or to another segment, does not.
+// wouldOvertake reports whether a write submitted now could be appended before an in-flight write to the same range or a predecessor. Order is guaranteed only among writes to the same segment on this broker.
 func (c *call) wouldOvertake(r *metadata.Range, to *metadata.Segment) bool {
 	for id, first := range c.inFlight {
 		switch {
@@ -282,7 +280,7 @@ func (c *call) wouldOvertake(r *metadata.Range, to *metadata.Segment) bool {
 	return false
 }
 
-// hasEarlierRetry reports whether an earlier write that may have a key of this one is to be sent again: then this one is, behind it.
+// hasEarlierRetry reports whether an earlier write that may share a key with w is waiting for a retry. If so, w must wait too.
 func (c *call) hasEarlierRetry(w *write) bool {
 	return slices.ContainsFunc(c.retries, func(other *write) bool {
 		meet := other.header.Lowest <= w.header.Highest && w.header.Lowest <= other.header.Highest
@@ -290,7 +288,7 @@ func (c *call) hasEarlierRetry(w *write) bool {
 	})
 }
 
-// leafWrites are the writes that have an outcome of their own: the parts, or the write itself.
+// leafWrites returns the parts of a write, or the write itself if it was not split.
 func (w *write) leafWrites() []*write {
 	if w.parts == nil {
 		return []*write{w}

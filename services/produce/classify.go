@@ -9,13 +9,13 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// errNoOpenSegment refuses a batch that no primary took before the deadline.
-var errNoOpenSegment = fmt.Errorf("no head took the batch within the deadline: %w", storage.ErrUnavailable)
+// errNoOpenSegment rejects a batch that no primary accepted before the deadline.
+var errNoOpenSegment = fmt.Errorf("timed out waiting for an open segment: %w", storage.ErrUnavailable)
 
-// errEarlierBatchPending refuses a batch that was not sent, because it would have overtaken one that no primary has answered for.
-var errEarlierBatchPending = fmt.Errorf("an earlier batch of the request has had no answer within the deadline: %w", storage.ErrUnavailable)
+// errEarlierBatchPending rejects a batch that was not sent because it could have overtaken an in-flight one.
+var errEarlierBatchPending = fmt.Errorf("timed out waiting for an earlier batch of the request: %w", storage.ErrUnavailable)
 
-// wrapTimeout is errNoOpenSegment with what refused the batch last, if anything did.
+// wrapTimeout returns errNoOpenSegment, with the batch's last error if there is one.
 func wrapTimeout(last error) error {
 	if last == nil {
 		return errNoOpenSegment
@@ -23,9 +23,9 @@ func wrapTimeout(last error) error {
 	return fmt.Errorf("%w: %w", errNoOpenSegment, last)
 }
 
-// wrapBlocked refuses a batch whose range takes none now, and says why.
+// wrapBlocked wraps a cause as RANGE_BLOCKED.
 func wrapBlocked(why error) error {
-	return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: "the range takes nothing now", Retry: segmentWait, Cause: why}
+	return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: "range is not accepting writes", Retry: segmentWait, Cause: why}
 }
 
 // stage is the step at which a write failed.

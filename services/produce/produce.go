@@ -1,11 +1,12 @@
-// Package produce is the public ProduceService of a broker. Any broker takes any request. Each batch of it goes through these steps, one file each:
+// Package produce implements the public ProduceService. Any broker accepts any request.
 //
-//   - check.go: what came is valid, and is made of batches;
-//   - send.go: a batch finds the range that owns its keys, is cut if it straddles ranges, and is given to the primary of the range's open segment;
-//   - call.go: the request waits until each batch has an outcome, and sends again what a primary took and refused later;
-//   - answer.go: the outcomes are worded.
+//   - request.go validates the request and turns it into batches.
+//   - send.go routes a batch to the primary of its range, and splits it if it spans ranges.
+//   - call.go waits for the outcomes and retries in order.
+//   - classify.go decides which errors are retried.
+//   - response.go builds the response.
 //
-// A service holds no state between requests, and what a request starts ends with it. A batch that lies in one range passes through untouched.
+// No state or goroutine outlives a request. A batch that falls within one range is not re-encoded.
 package produce
 
 import (
@@ -24,7 +25,7 @@ import (
 )
 
 const (
-	// defaultDeadline is how long a request may take if the caller sets no nearer one.
+	// defaultDeadline limits a request unless the caller sets an earlier deadline.
 	defaultDeadline = 10 * time.Second
 	// maxDeadline is how long a request that waits for failovers may take if the caller allows it.
 	maxDeadline = time.Minute
@@ -39,12 +40,12 @@ type Topics interface {
 	Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error)
 }
 
-// Heads opens the segment that a range needs.
+// Heads ensures that a range has an open segment.
 type Heads interface {
 	EnsureHead(ctx context.Context, uid storage.TopicUID, id storage.RangeID) (*metadata.Segment, error)
 }
 
-// Router appends at the primary of a segment, wherever that is. A refusal, with nothing appended, is returned or comes by done.
+// Router appends at the primary of a segment, local or remote. A rejection is either returned or passed to done.
 type Router interface {
 	Append(seg *metadata.Segment, b []byte, done func(wire.Appended, error)) error
 }
@@ -55,7 +56,7 @@ type Deps struct {
 	Topics Topics
 	Heads  Heads
 	Router Router
-	// API returns the base URL of another broker's API, or nothing; Servers those of all. Nil: nobody is told of other brokers.
+	// API returns the base URL of a broker's API, or "". Servers returns those of all brokers. If they are nil, responses carry no routing hints.
 	API     func(storage.BrokerID) string
 	Servers func() []string
 	Now     func() time.Time
@@ -76,7 +77,7 @@ func New(deps Deps) *Service {
 	return &Service{deps: deps}
 }
 
-// Produce appends. See the API.
+// Produce appends records or batches to a topic. The proto file documents the contract.
 func (s *Service) Produce(ctx context.Context, req *v1.ProduceRequest) (*v1.ProduceResponse, error) {
 	began := time.Now()
 	t, err := s.findTopic(ctx, req.GetTopic())
@@ -89,7 +90,7 @@ func (s *Service) Produce(ctx context.Context, req *v1.ProduceRequest) (*v1.Prod
 	if strict && bounded {
 		limit = maxDeadline
 	}
-	if !bounded || time.Until(at) > limit { // a timer of its own for each call shows in the time of small ones
+	if !bounded || time.Until(at) > limit { // an extra timer per call measurably slows small requests
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, limit)
 		defer cancel()

@@ -12,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// parseRequest turns a request into what is to be written. One bad record or batch refuses the request whole, before anything is appended.
+// parseRequest validates a request and converts it to writes. One invalid record or batch rejects the whole request before anything is appended.
 func (s *Service) parseRequest(t *metadata.Topic, req *v1.ProduceRequest) ([]*write, error) {
 	switch {
 	case len(req.GetRecords()) > 0 && len(req.GetBatches()) > 0:
@@ -22,12 +22,12 @@ func (s *Service) parseRequest(t *metadata.Topic, req *v1.ProduceRequest) ([]*wr
 	case len(req.GetRecords()) > 0:
 		return fromRecords(t, req.GetRecords(), storage.Time(s.deps.Now().UnixNano()))
 	}
-	return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "the request has no record")
+	return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "the request has no records")
 }
 
 func fromBatches(batches [][]byte) ([]*write, error) {
 	writes := make([]*write, 0, len(batches))
-	var seen map[storage.ProducerID]int // where each producer's batch is
+	var seen map[storage.ProducerID]int // batch index by producer
 	if len(batches) > 1 {
 		seen = make(map[storage.ProducerID]int, len(batches))
 	}
@@ -41,7 +41,7 @@ func fromBatches(batches [][]byte) ([]*write, error) {
 		}
 		if seen != nil && !h.Producer.IsZero() {
 			if other, twice := seen[h.Producer]; twice {
-				return nil, rpc.Fail(v1.Reason_INVALID_BATCH, nil, "batches %d and %d are of one producer id: a producer has one batch in flight", other, i)
+				return nil, rpc.Fail(v1.Reason_INVALID_BATCH, nil, "batches %d and %d have the same producer id: send one batch per producer at a time", other, i)
 			}
 			seen[h.Producer] = i
 		}
@@ -61,8 +61,7 @@ func wrapBatchError(i int, err error) error {
 	return &rpc.Error{Reason: reason, Text: fmt.Sprintf("batch %d", i), Cause: err}
 }
 
-// fromRecords builds one batch per range, in the order of each range's first record. Records without a key go together, to a place that
-// is drawn per request.
+// fromRecords builds one batch per range, ordered by each range's first record. All keyless records of a request go to one random position.
 func fromRecords(t *metadata.Topic, records []*v1.Record, now storage.Time) ([]*write, error) {
 	if len(records) > storage.MaxBatchRecords {
 		return nil, storage.LimitRecords.Exceeded(len(records))
@@ -102,7 +101,7 @@ func fromRecords(t *metadata.Topic, records []*v1.Record, now storage.Time) ([]*
 	return writes, nil
 }
 
-// builder makes the batch of one write.
+// builder builds the batch of one write.
 type builder struct {
 	batch.Builder
 	write *write

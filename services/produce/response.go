@@ -13,7 +13,7 @@ import (
 // stored (INV-P10); any other fails only if nothing is known to be stored.
 func (s *Service) buildResponse(topic storage.TopicUID, writes []*write, strict bool, began time.Time) (*v1.ProduceResponse, error) {
 	out := &v1.ProduceResponse{Results: make([]*v1.ProduceResult, 0, len(writes))}
-	some, maybe := false, false // of all writes, something is in the log, or may be
+	some, maybe := false, false // whether any record is, or may be, stored
 	for _, w := range writes {
 		o := w.summarizeOutcome()
 		some, maybe = some || o.someStored, maybe || o.maybeStored
@@ -41,7 +41,7 @@ func (s *Service) buildResponse(topic storage.TopicUID, writes []*write, strict 
 	if some || maybe && writes[0].indexes == nil {
 		return out, nil
 	}
-	// Who sent records, and no batches with an id to send again, looks at the call's own success.
+	// A client that sends plain records checks only the status of the call.
 	err := writes[0].summarizeOutcome().err
 	if maybe {
 		err = fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
@@ -74,12 +74,12 @@ func requireAllStored(writes []*write, results *v1.ProduceResponse, maybeStored 
 	return err
 }
 
-// outcome sums up what became of a write's pieces.
+// outcome summarizes the parts of a write.
 type outcome struct {
-	at          storage.Time // of the last one that is written
-	someStored  bool         // one of them is in the log
-	maybeStored bool         // one of them is in the log, or may be
-	duplicate   bool         // all of them were before this request
+	at          storage.Time // latest append time
+	someStored  bool         // at least one part is stored
+	maybeStored bool         // at least one part is or may be stored
+	duplicate   bool         // all parts were stored before this request
 	err         error        // the first one
 }
 
@@ -95,14 +95,14 @@ func (w *write) summarizeOutcome() (o outcome) {
 	return o
 }
 
-// resultError words why something was not written, or not known to be.
+// resultError converts the error of a write for the response.
 func resultError(err error, maybe bool) *v1.ProduceError {
 	e := rpc.ResultError(err)
 	e.Detail.OutcomeUnknown = e.Detail.OutcomeUnknown || maybe // some of it may be in the log
 	return e
 }
 
-// describeParts is what became of each part of a write that was cut, so that nobody sends again what is written.
+// describeParts returns the outcome of each part of a split write, so that the client does not resend stored records.
 func (w *write) describeParts() []*v1.ProducePart {
 	out := make([]*v1.ProducePart, 0, len(w.parts))
 	for _, p := range w.parts {
@@ -117,7 +117,7 @@ func (w *write) describeParts() []*v1.ProducePart {
 	return out
 }
 
-// findPrimaryURL is the base URL under which a write would have saved a hop, or nothing.
+// findPrimaryURL returns the API URL of the write's primary, or "" if that is this broker. Clients use it to save a hop.
 func (s *Service) findPrimaryURL(w *write) string {
 	if s.deps.API == nil || w.segment == nil || w.segment.Primary() == s.deps.Self {
 		return ""

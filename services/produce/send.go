@@ -13,18 +13,17 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// segmentWait is how long a refused batch waits for the range's next segment before it looks again.
+// segmentWait is how long a rejected batch waits for the range's next segment before it retries.
 const segmentWait = 100 * time.Millisecond
 
-// maxLookups bounds for how many ranges a request looks for the next segment at once.
+// maxLookups limits the concurrent segment lookups of one request.
 const maxLookups = 8
 
-// sendWrite takes a write down to the range that owns it: in parts, if it straddles ranges. A write that its range does not take now is sent again: the others do not wait for
-// it.
+// sendWrite routes a write to its range, and splits it if it spans several. If the range cannot accept it now, the write is queued for a retry without delaying the others.
 func (c *call) sendWrite(ctx context.Context, w *write) {
 	t, r, err := c.findRange(w)
 	if err == nil && ctx.Err() != nil {
-		err = wrapBlocked(wrapTimeout(w.err)) // nobody would hear what became of it
+		err = wrapBlocked(wrapTimeout(w.err)) // the caller would never learn the outcome
 	}
 	if err != nil {
 		c.rejectWrite(w, err)
@@ -48,7 +47,7 @@ func (c *call) sendWrite(ctx context.Context, w *write) {
 		head, sure = w.nextSegment, true
 	}
 	w.nextSegment = nil
-	if !sure && (head == nil || w.state == needsRetry && w.segment.ID == head.ID) { // what returned a write may be served again: EnsureHead finds out
+	if !sure && (head == nil || w.state == needsRetry && w.segment.ID == head.ID) { // EnsureHead checks whether that segment is served again
 		c.startSegmentLookup(ctx, r, w, true)
 		return
 	}
@@ -65,12 +64,12 @@ func (c *call) findRange(w *write) (*metadata.Topic, *metadata.Range, error) {
 	}
 	r := t.RangeAt(w.header.Lowest)
 	if r == nil {
-		return nil, nil, fmt.Errorf("topic %s owns no range there: %w", t.Name, storage.ErrStaleRoute)
+		return nil, nil, fmt.Errorf("topic %s has no range for this key: %w", t.Name, storage.ErrStaleRoute)
 	}
 	return t, r, nil
 }
 
-// slicesOf are the slices of the ranges that a write straddles.
+// slicesOf returns the slices of the ranges that a write spans.
 func slicesOf(w *write, owners []*metadata.Range) []storage.Slice {
 	into := make([]storage.Slice, 0, len(owners))
 	for _, r := range owners {
@@ -81,7 +80,7 @@ func slicesOf(w *write, owners []*metadata.Range) []storage.Slice {
 	return into
 }
 
-// splitWrite parts a write, in keyspace order.
+// splitWrite splits a write by slice, in keyspace order.
 func splitWrite(w *write, into []storage.Slice) ([]*write, error) {
 	cut, err := batch.Split(w.data, into)
 	if err != nil {
@@ -98,7 +97,7 @@ func splitWrite(w *write, into []storage.Slice) ([]*write, error) {
 	return parts, nil
 }
 
-// mapRecordIndexes turns places within a write into those that the caller knows.
+// mapRecordIndexes translates record indexes within a write to those of the request.
 func (w *write) mapRecordIndexes(within []uint32) []int32 {
 	out := make([]int32, len(within))
 	for i, at := range within {
@@ -109,8 +108,7 @@ func (w *write) mapRecordIndexes(within []uint32) []int32 {
 	return out
 }
 
-// appendToPrimary gives a write to the primary of a segment. It must not overtake an earlier one of its range: only what goes to the same segment, on this broker, stays in
-// order by itself. An error means that nothing was appended.
+// appendToPrimary submits a write to the primary of a segment, after waiting for any write that it could overtake. An error means that nothing was appended.
 func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *metadata.Segment, w *write) error {
 	c.drainResults()
 	for c.wouldOvertake(r, head) {
@@ -130,8 +128,7 @@ func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *met
 	return err
 }
 
-// startSegmentLookup has a write sent again once its range may take it: when EnsureHead has found its next segment, or else when its record has changed, or in a little while. The
-// other ranges of the request go on meanwhile.
+// startSegmentLookup parks a write until its range may accept it: until EnsureHead returns, the range's metadata changes, or segmentWait has passed. Other ranges continue meanwhile.
 func (c *call) startSegmentLookup(ctx context.Context, r *metadata.Range, w *write, ensure bool) {
 	if err := c.s.deps.Topics.CheckContact(c.name); err != nil && !c.strict {
 		c.rejectWrite(w, err) // this broker would not learn of the next segment, and the client can try another
@@ -161,7 +158,7 @@ func (c *call) startSegmentLookup(ctx context.Context, r *metadata.Range, w *wri
 		if ensure {
 			f.head, f.err = c.s.deps.Heads.EnsureHead(ctx, c.topic, r.ID)
 		}
-		if errors.Is(f.err, storage.ErrOutcomeUnknown) { // of opening the segment: the batch was not sent
+		if errors.Is(f.err, storage.ErrOutcomeUnknown) { // the open is in doubt, but the batch was not sent
 			f.err = fmt.Errorf("%s: %w", f.err.Error(), storage.ErrUnavailable)
 		}
 		if !ensure || classify(f.err, stageLookup, c.strict) == actionRetry {
@@ -174,11 +171,11 @@ func (c *call) startSegmentLookup(ctx context.Context, r *metadata.Range, w *wri
 	})
 }
 
-// awaitRangeChange waits until the range's record has changed, or a little.
+// awaitRangeChange waits up to segmentWait for the range's metadata to change.
 func (c *call) awaitRangeChange(ctx context.Context, r *metadata.Range) {
 	wait, cancel := context.WithTimeout(ctx, segmentWait)
 	defer cancel()
-	// The outcome does not matter: whoever asked looks again.
+	// The caller rechecks in any case.
 	_, _ = c.s.deps.Topics.Await(wait, c.topic, func(t *metadata.Topic) bool {
 		now := t.Range(r.ID)
 		return now == nil || now.State != r.State || (now.Open == nil) != (r.Open == nil) || now.Open != nil && now.Open.ID != r.Open.ID

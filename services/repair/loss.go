@@ -12,40 +12,40 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// inventory is what was found of a sealed segment.
+// inventory is the result of inspecting all replicas of a sealed segment.
 type inventory struct {
 	copies      []replicaState
-	offline     []storage.BrokerID // these did not answer, and may hold more
-	recoverable heal.Assembled     // what all copies and the object hold together; not looked at if a copy is intact
-	err         error              // why that may be too little
+	offline     []storage.BrokerID // did not respond, and may hold more
+	recoverable heal.Assembled     // all sources combined; unset if a replica is intact
+	err         error              // why recoverable may be incomplete
 }
 
-// replicaState is how far the copy of one broker verifies. Of one that did not answer it has only a fault.
+// replicaState is the valid prefix of one replica. For an unreachable broker, only Fault is set.
 type replicaState struct {
 	broker  storage.BrokerID
 	reached bool
 	wire.Prefix
 }
 
-// verdict is what the holdings of a sealed segment mean.
+// verdict is the conclusion drawn from an inventory.
 type verdict int
 
 const (
-	copyIntact        verdict = iota // a copy is what is recorded
-	intactWithObject                 // no copy is, but all of them and the object together
-	intactTogether                   // no copy is, but all of them together
-	brokersOffline                   // somebody may hold more
-	copyDiffers                      // a copy is whole, and not what is recorded
+	copyIntact        verdict = iota // a replica matches the metadata
+	intactWithObject                 // the replicas and the object combined match it
+	intactTogether                   // the replicas combined match it
+	brokersOffline                   // an offline broker may hold more
+	copyDiffers                      // a replica is valid but does not match
 	objectUnavailable                // the object may hold more
-	allDiffer                        // the same of all copies together
-	copiesChange                     // one copy holds more than all did when they were read
-	dataLost                         // nobody holds the rest
+	allDiffer                        // the combined data is valid but does not match
+	copiesChange                     // the replicas changed during the inspection
+	dataLost                         // some data exists nowhere
 )
 
-// assessLoss decides about a loss. Whatever could still hold more stands against it (INV-R5).
+// assessLoss decides whether data is lost. It is not while any source might still hold more (INV-R5).
 func (h *inventory) assessLoss(seg *metadata.Segment) verdict {
 	from, lost := h.measureLoss(seg)
-	together := h.recoverable.Recorded == heal.Recorded(seg) && lost == 0 // the record may know the digest of what stands in for lost batches, and not where they are: after a restore
+	together := h.recoverable.Recorded == heal.Recorded(seg) && lost == 0 // after a restore, the digest may cover placeholders that the metadata does not list
 	switch {
 	case len(h.listIntact(seg)) > 0:
 		return copyIntact
@@ -69,33 +69,33 @@ func (h *inventory) assessLoss(seg *metadata.Segment) verdict {
 	return dataLost
 }
 
-// formatAdvice words a verdict for people.
+// formatAdvice explains a verdict to the operator.
 func (h *inventory) formatAdvice(seg *metadata.Segment, v verdict) string {
 	switch v {
 	case copyIntact:
-		return "nothing is lost: the copy on broker " + joinBrokerIDs(h.listIntact(seg)) + " is intact, and the others are healed from it"
+		return "nothing is lost: the replica on broker " + joinBrokerIDs(h.listIntact(seg)) + " is intact, and the others will be repaired from it"
 	case intactWithObject:
-		return "nothing is lost: its object in the bucket and the copies hold everything"
+		return "nothing is lost: its object and its replicas together hold all data"
 	case intactTogether:
-		return "nothing is lost: the copies hold everything together, and are healed from each other"
+		return "nothing is lost: the replicas together hold all data, and will be repaired from each other"
 	case brokersOffline:
-		return "broker " + joinBrokerIDs(h.offline) + " cannot be asked and may hold more: bring it back, or decommission it if its disk is gone for good"
+		return "broker " + joinBrokerIDs(h.offline) + " is unreachable and may hold more data: restart it, or decommission it if its disk is permanently lost"
 	case copyDiffers:
-		return "the copy on broker " + joinBrokerIDs(h.listMismatched(seg)) + " verifies and is not what is recorded: report this; nothing is overwritten"
+		return "the replica on broker " + joinBrokerIDs(h.listMismatched(seg)) + " is valid but does not match the metadata: report this as a bug; nothing is overwritten"
 	case objectUnavailable:
-		return "its object cannot be read now and may hold more: try again when its bucket answers: " + h.err.Error()
+		return "its object is unreadable and may hold more data: retry when the bucket is available: " + h.err.Error()
 	case allDiffer:
-		return "what is there verifies together and is not what is recorded: report this; nothing is overwritten"
+		return "the combined data is valid but does not match the metadata: report this as a bug; nothing is overwritten"
 	case copiesChange:
-		return "the copies have changed while they were read: try again"
+		return "the replicas changed while they were being read: retry"
 	}
 	from, lost := h.measureLoss(seg)
 	behind := uint64(heal.Recorded(seg).End.Next()-from) - lost
-	return fmt.Sprintf("%d offsets, from %d on, are whole in no copy and not in an object; the other %d behind them are, and stay: give up what is lost with --lost-from %d, or put a better copy back first",
+	return fmt.Sprintf("%d offsets, starting at %d, are corrupt or missing in every replica and in the bucket; %d later offsets are intact. Restore an intact replica, or accept the loss with --lost-from %d",
 		lost, from, behind, from)
 }
 
-// buildResolution is what operators are told.
+// buildResolution converts an inventory to the report for the operator.
 func (h *inventory) buildResolution(seg *metadata.Segment) Resolution {
 	v := h.assessLoss(seg)
 	out := Resolution{Advice: h.formatAdvice(seg, v)}
@@ -117,7 +117,7 @@ func (c *replicaState) isIntact(seg *metadata.Segment) bool {
 	return c.Found && c.Recorded == heal.Recorded(seg)
 }
 
-// listIntact are the brokers whose copy is what is recorded.
+// listIntact returns the brokers whose replica matches the metadata.
 func (h *inventory) listIntact(seg *metadata.Segment) (out []storage.BrokerID) {
 	for _, c := range h.copies {
 		if c.isIntact(seg) {
@@ -127,7 +127,7 @@ func (h *inventory) listIntact(seg *metadata.Segment) (out []storage.BrokerID) {
 	return out
 }
 
-// listMismatched are the brokers whose copy verifies up to the recorded end, and is another one.
+// listMismatched returns the brokers whose replica is valid up to the sealed end, but has different content.
 func (h *inventory) listMismatched(seg *metadata.Segment) (out []storage.BrokerID) {
 	for _, c := range h.copies {
 		if c.Found && c.End == heal.Recorded(seg).End && !c.isIntact(seg) {
@@ -137,7 +137,7 @@ func (h *inventory) listMismatched(seg *metadata.Segment) (out []storage.BrokerI
 	return out
 }
 
-// measureLoss is the first offset that nobody holds and that is not on record as lost, and how many of them there are.
+// measureLoss returns the first unrecoverable offset and their number, excluding losses that are already in the metadata.
 func (h *inventory) measureLoss(seg *metadata.Segment) (from storage.Offset, n uint64) {
 	var known []metadata.LostPlace
 	if l := seg.Loss(); l != nil {
@@ -152,15 +152,15 @@ func (h *inventory) measureLoss(seg *metadata.Segment) (from storage.Offset, n u
 	return from, n
 }
 
-// canDeclareLost decides whether an open segment may be closed without the replicas that are gone for good, and words why. there answer, away do not.
+// canDeclareLost decides whether an open segment may be sealed without its decommissioned replicas, and explains why.
 func canDeclareLost(seg *metadata.Segment, there, away, gone []storage.BrokerID) (may bool, advice string) {
 	switch {
 	case len(there) >= seg.N()-int(seg.Quorum)+1:
-		return false, "nothing is lost: enough of its replicas answer to close it without a loss"
+		return false, "nothing is lost: enough replicas are online to seal the segment"
 	case len(away) > 0:
-		return false, "broker " + joinBrokerIDs(away) + " does not answer and may hold more: bring it back, or decommission it if its disk is gone for good"
+		return false, "broker " + joinBrokerIDs(away) + " is unreachable and may hold more data: restart it, or decommission it if its disk is permanently lost"
 	}
-	return true, fmt.Sprintf("%d of its %d replicas are gone for good: what only they held is lost if it is given up", len(gone), seg.N())
+	return true, fmt.Sprintf("%d of its %d replicas are permanently lost: --give-up discards the records that only they held", len(gone), seg.N())
 }
 
 func joinBrokerIDs(brokers []storage.BrokerID) string {

@@ -17,25 +17,24 @@ import (
 
 const (
 	planInterval = 5 * time.Second
-	// busyPlanInterval is the same after a look that found something to do: more of it may be waiting.
+	// busyPlanInterval applies after a scan that found work.
 	busyPlanInterval = 500 * time.Millisecond
-	// replaceAfter is how long a broker must be away before its copies are made elsewhere.
+	// replaceAfter is how long a broker must be offline before its replicas are rebuilt elsewhere.
 	replaceAfter = 10 * time.Minute
-	// incomingTimeout is how long a broker must be away before a copy that it was to make is given to another: nothing is there yet that could come back.
+	// incomingTimeout is the same for a replica that is not built yet. It is shorter because there is no data to wait for.
 	incomingTimeout = 30 * time.Second
-	// maxIncoming bounds the copies that one coordinator has under way.
+	// maxIncoming limits the replicas being built per coordinator.
 	maxIncoming = 16
 )
 
-// addReplicasLoop keeps the wanted number of copies of the sealed segments that this broker coordinates: it records where new ones are to be made, and takes
-// back targets that will never get one.
+// addReplicasLoop assigns new replicas to under-replicated sealed segments, and cancels assignments that will not complete.
 func (s *Service) addReplicasLoop(ctx context.Context) {
 	s.repeatScan(ctx, func() (busy bool) {
 		brokers, under := s.deps.Brokers(), 0
 		known := placement.ByID(s.deps.Brokers())
 		for t, seg := range upkeep.Sealed(s.listTopics(true)) {
 			for _, b := range seg.Incoming() {
-				if !known[b].Degraded { // its copies may never finish, and would hold up all others
+				if !known[b].Degraded { // its replicas may never complete, and would block all others
 					under++
 				}
 			}
@@ -53,8 +52,7 @@ func (s *Service) addReplicasLoop(ctx context.Context) {
 	})
 }
 
-// dropReplicasLoop takes copies off the record that are not wanted any more: of brokers that leave, of evicted segments, and those beyond what the policy wants.
-// It is apart from addReplicasLoop because it reads the others whole before each.
+// dropReplicasLoop removes unneeded replicas from the metadata: those on departing brokers, of evicted segments, or above the replication factor. It is a separate loop because it reads the other replicas in full first.
 func (s *Service) dropReplicasLoop(ctx context.Context) {
 	s.repeatScan(ctx, func() (busy bool) {
 		brokers := s.deps.Brokers()
@@ -70,7 +68,7 @@ func (s *Service) dropReplicasLoop(ctx context.Context) {
 	})
 }
 
-// repeatScan calls look again and again: soon if it was busy.
+// repeatScan calls a scan periodically until ctx is done, and sooner after one that found work.
 func (s *Service) repeatScan(ctx context.Context, look func() (busy bool)) {
 	next := planInterval
 	for {
@@ -83,23 +81,23 @@ func (s *Service) repeatScan(ctx context.Context, look func() (busy bool)) {
 	}
 }
 
-// updateReplicas proposes a step. False: there was no answer, so the loop stops and looks again.
+// updateReplicas proposes a change. It returns false if the scan should stop and start over.
 func (s *Service) updateReplicas(ctx context.Context, cmd *metadata.UpdateReplicas) bool {
 	if _, err := s.deps.ControlPlane.UpdateReplicas(ctx, *cmd); err != nil && !errors.Is(err, storage.ErrConflict) {
 		if ctx.Err() == nil {
-			s.log.WarnContext(ctx, "replicas not changed", "segment", cmd.Segment.String(), "error", err)
+			s.log.WarnContext(ctx, "failed to update the replica set", "segment", cmd.Segment.String(), "error", err)
 		}
 		return false
 	}
 	return ctx.Err() == nil
 }
 
-// dropsReplica reports whether a step takes a copy off the record that counts.
+// dropsReplica reports whether a change removes a confirmed replica, as opposed to an incoming one.
 func dropsReplica(seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
 	return cmd.Change == metadata.ReplicaDrop && slices.Contains(seg.Replicas, cmd.Broker)
 }
 
-// planReplicaChange is the next change of a segment's copies, or nil. How many are wanted is what the policy wants now.
+// planReplicaChange returns the next change that brings a segment's replicas in line with the current policy, or nil.
 func (s *Service) planReplicaChange(t *metadata.Topic, seg *metadata.Segment, brokers []placement.Broker, under int) *metadata.UpdateReplicas {
 	stay, leave := s.partitionReplicas(seg)
 	policy := s.effectivePolicy(t, seg, len(stay))
@@ -110,10 +108,10 @@ func (s *Service) planReplicaChange(t *metadata.Topic, seg *metadata.Segment, br
 	}
 	for _, b := range seg.Incoming() {
 		if s.shouldEvacuate(b) || s.deps.Absent(b) > incomingTimeout {
-			return step(metadata.ReplicaDrop, b) // it will never come
+			return step(metadata.ReplicaDrop, b) // it will not complete
 		}
 	}
-	if seg.DeleteTime() != 0 { // retention removes it: nothing is made any more
+	if seg.DeleteTime() != 0 { // expired, so add no replicas
 		if len(leave) > 0 {
 			return step(metadata.ReplicaDrop, leave[0])
 		}
@@ -141,12 +139,12 @@ func (s *Service) planReplicaChange(t *metadata.Topic, seg *metadata.Segment, br
 			}
 		}
 	case have > wanted && len(seg.Incoming()) > 0:
-		return step(metadata.ReplicaDrop, seg.Incoming()[len(seg.Incoming())-1]) // fewer are wanted than when it was recorded
+		return step(metadata.ReplicaDrop, seg.Incoming()[len(seg.Incoming())-1]) // the target count has dropped
 	case len(leave) > 0 && wanted == 0 && s.deps.Absent(leave[0]) == 0:
-		return nil // a holder that is there lets go by itself
+		return nil // an online broker evicts its own replica
 	case len(leave) > 0 && len(stay) >= wanted:
 		return step(metadata.ReplicaDrop, leave[0])
-	case len(stay) > policy.ReplicationFactor: // of those that are too many because the segment was evicted, holders let go by themselves
+	case len(stay) > policy.ReplicationFactor: // brokers handle a surplus from eviction themselves
 		keep := choose(policy.ReplicationFactor)
 		for _, b := range slices.Backward(stay) {
 			if !slices.Contains(keep, b) {
@@ -157,8 +155,7 @@ func (s *Service) planReplicaChange(t *metadata.Topic, seg *metadata.Segment, br
 	return nil
 }
 
-// effectivePolicy is the policy by which copies of a sealed segment are made and dropped. Where the topic's does not exist, no copy is dropped for being too
-// many, and no more are made than were wanted when the segment was opened.
+// effectivePolicy returns the policy for a sealed segment. If the topic's policy does not exist, no surplus replica is dropped, and the segment's original replication factor applies.
 func (s *Service) effectivePolicy(t *metadata.Topic, seg *metadata.Segment, stay int) root.Policy {
 	policy, resolved := s.deps.ControlPlane.CachedPolicyOf(t)
 	if !resolved {
@@ -167,7 +164,7 @@ func (s *Service) effectivePolicy(t *metadata.Topic, seg *metadata.Segment, stay
 	return policy
 }
 
-// partitionReplicas parts the brokers that hold copies of a segment into those that stay and those that leave.
+// partitionReplicas divides the replicas of a segment into those that stay and those to evacuate.
 func (s *Service) partitionReplicas(seg *metadata.Segment) (stay, leave []storage.BrokerID) {
 	for _, b := range seg.Replicas {
 		if s.shouldEvacuate(b) {
@@ -179,9 +176,7 @@ func (s *Service) partitionReplicas(seg *metadata.Segment) (stay, leave []storag
 	return stay, leave
 }
 
-// verifyOtherReplicas reports whether as many copies as are wanted are whole without the one that is to go. That a broker is on record as holding one says that it was
-// in the set when the segment was sealed: it may have been away then, or its copy may have rotted since. So they are read. None is needed of a
-// segment that was evicted to none, if this broker sees its object, and of one that lies before the start of its range.
+// verifyOtherReplicas reports whether enough intact replicas remain after a drop. It reads them, because a listed broker may have been offline at the seal, or its replica may have become corrupt. An expired segment needs none, and neither does an evicted one whose object this broker can verify.
 func (s *Service) verifyOtherReplicas(ctx context.Context, seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
 	if seg.DeleteTime() != 0 {
 		return true
@@ -203,13 +198,13 @@ func (s *Service) verifyOtherReplicas(ctx context.Context, seg *metadata.Segment
 		}
 	}
 	if proved < max(wanted, 1) {
-		s.log.DebugContext(ctx, "a copy that is not wanted stays: too few others are proved", "segment", seg.ID.String(), "proved", proved, "wanted", wanted)
+		s.log.DebugContext(ctx, "keeping a surplus replica: too few others are verified", "segment", seg.ID.String(), "proved", proved, "wanted", wanted)
 		return false
 	}
 	return true
 }
 
-// countSpareBrokers counts brokers that could take a copy and have none.
+// countSpareBrokers counts the eligible brokers that have no replica of the segment.
 func countSpareBrokers(seg *metadata.Segment, brokers []placement.Broker) (n int) {
 	for _, b := range brokers {
 		if b.Fit() && !b.Degraded && !slices.Contains(seg.Replicas, b.ID) && !slices.Contains(seg.Incoming(), b.ID) {
@@ -219,25 +214,24 @@ func countSpareBrokers(seg *metadata.Segment, brokers []placement.Broker) (n int
 	return n
 }
 
-// shouldEvacuate reports whether a broker's copies are to be made elsewhere: it is being decommissioned, was removed, or has been away, or its storage has failed, for
-// long.
+// shouldEvacuate reports whether a broker's replicas must be rebuilt elsewhere: it is decommissioning or removed, or has been offline or failed for longer than replaceAfter.
 func (s *Service) shouldEvacuate(b storage.BrokerID) bool {
 	st := s.deps.ControlPlane.CachedState()
 	rec, _ := st.Broker(b) // a miss may be a broker that has just joined
 	return st.WasRemoved(b) || rec.State == root.BrokerDecommissioning || s.deps.Absent(b) > replaceAfter || s.deps.Coordinator.StorageFailedFor(b) > replaceAfter
 }
 
-// UnderReplication sums up what has fewer copies than wanted. Copies on brokers that are away, or whose storage has failed, do not count.
+// UnderReplication summarizes the under-replicated segments. Replicas on offline brokers or failed storage count as missing.
 type UnderReplication struct {
 	Segments int   // sealed ones
-	Missing  int64 // bytes of all copies that are missing
-	// Incoming are the copies that are being made, and IncomingBytes their bytes.
+	Missing  int64 // total bytes of the missing replicas
+	// Incoming and IncomingBytes count the replicas that are being built.
 	Incoming      int
 	IncomingBytes int64
 	Open          int // open segments: they are rolled, not copied
 }
 
-// CountUnderReplicated is that of all topics, or only of those that this broker coordinates.
+// CountUnderReplicated summarizes all topics, or with ledOnly those that this broker coordinates.
 func (s *Service) CountUnderReplicated(ledOnly bool) (sum UnderReplication) {
 	brokers := placement.ByID(s.deps.Brokers())
 	for t, seg := range upkeep.Sealed(s.listTopics(ledOnly)) {

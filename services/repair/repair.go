@@ -117,11 +117,11 @@ func (s *Service) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// replicaClient is the path to a broker's replicas. storage.ErrUnavailable: there is none now.
+// replicaClient returns a client for a broker's replicas, or storage.ErrUnavailable.
 func (s *Service) replicaClient(b storage.BrokerID) (Replicas, error) {
 	w := s.deps.Replicas(b)
 	if w == nil {
-		return nil, fmt.Errorf("broker %s is not there: %w", b, storage.ErrUnavailable)
+		return nil, fmt.Errorf("the address of broker %s is unknown: %w", b, storage.ErrUnavailable)
 	}
 	return w, nil
 }
@@ -131,7 +131,7 @@ func (s *Service) isCoordinatorOf(uid storage.TopicUID) bool {
 	return ok && b == s.cfg.Self
 }
 
-// listTopics are the topics that this broker knows of, or only those that it leads.
+// listTopics iterates over the cached topics, or with led only those that this broker coordinates.
 func (s *Service) listTopics(led bool) iter.Seq[*metadata.Topic] {
 	return func(yield func(*metadata.Topic) bool) {
 		for _, v := range s.deps.ControlPlane.Vnodes() {

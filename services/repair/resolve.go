@@ -23,29 +23,28 @@ const (
 	pingTimeout    = time.Second
 )
 
-// Resolution is what is left of a segment, and what became of an order to give the rest up.
+// Resolution describes the replicas of a segment and the result of a Resolve call.
 type Resolution struct {
 	Copies []CopyState
-	// CanLoseFrom, if set, is the first offset of a sealed segment that nobody holds: the order to give up what is lost must name it.
+	// CanLoseFrom, if set, is the first unrecoverable offset of a sealed segment. An operator passes it to accept the loss.
 	CanLoseFrom *storage.Offset
-	// Advice is what to do, for people.
+	// Advice is the recommended action, as text.
 	Advice string
 }
 
-// CopyState is what one broker that should hold a copy holds.
+// CopyState is the state of one replica.
 type CopyState struct {
 	Broker  storage.BrokerID
 	Reached bool
-	// VerifiedEnd, of a sealed segment's copy: everything below verifies.
+	// VerifiedEnd is the end of the valid prefix. It is set only for sealed segments.
 	VerifiedEnd *storage.End
-	Intact      bool // it holds exactly what is recorded
+	Intact      bool // the replica matches the metadata
 	Fault       string
 }
 
-// Resolve gives up what no copy of a segment holds any more, by an operator's order: of a sealed one exactly the batches that nobody holds, the first of
-// which must begin at lostFrom; of an open one (giveUp) what only replicas of decommissioned or removed brokers held. With neither it changes
-// nothing. A broker that is only away is never counted as without a copy (INV-R5). The answer describes the segment in any case. Errors:
-// storage.ErrConflict with what stands against it, ErrInvalid, ErrUnknownSegment, ErrTopicNotFound, ErrUnavailable.
+// Resolve accepts data loss on an operator's request. For a sealed segment, it marks exactly the unrecoverable batches as lost; the first must start at lostFrom. For an open segment, giveUp discards what only decommissioned or removed brokers held. With neither argument it only reports. An offline broker is always assumed to still have its replica (INV-R5).
+//
+// Errors: storage.ErrConflict with the obstacle, ErrInvalid, ErrUnknownSegment, ErrTopicNotFound, ErrUnavailable.
 func (s *Service) Resolve(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (Resolution, error) {
 	b, ok := s.deps.ControlPlane.CoordinatorOf(id.Range.Topic)
 	if !ok {
@@ -91,9 +90,9 @@ func (s *Service) resolveLocally(ctx context.Context, id storage.SegmentID, lost
 	case seg == nil:
 		return Resolution{}, fmt.Errorf("resolve %s: %w", id, storage.ErrUnknownSegment)
 	case seg.State == metadata.SegmentOpen && lostFrom != nil:
-		return Resolution{}, fmt.Errorf("resolve %s: it is open, and ends where the copies that are left end: give it up instead: %w", id, storage.ErrInvalid)
+		return Resolution{}, fmt.Errorf("resolve %s: the segment is open: use --give-up instead of --lost-from: %w", id, storage.ErrInvalid)
 	case seg.State != metadata.SegmentOpen && giveUp:
-		return Resolution{}, fmt.Errorf("resolve %s: it is %s: say from where it is lost instead: %w", id, seg.State, storage.ErrInvalid)
+		return Resolution{}, fmt.Errorf("resolve %s: the segment is %s: use --lost-from instead of --give-up: %w", id, seg.State, storage.ErrInvalid)
 	case seg.State == metadata.SegmentOpen:
 		return s.resolveOpen(ctx, seg, giveUp)
 	}
@@ -102,7 +101,7 @@ func (s *Service) resolveLocally(ctx context.Context, id storage.SegmentID, lost
 
 func (s *Service) resolveSealed(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, lostFrom *storage.Offset) (Resolution, error) {
 	if !seg.HasData() {
-		return Resolution{Advice: "it holds nothing that could be lost"}, nil
+		return Resolution{Advice: "nothing is lost: the segment has no data"}, nil
 	}
 	h := s.inspectReplicas(ctx, seg)
 	out := h.buildResolution(seg)
@@ -128,15 +127,15 @@ func (s *Service) resolveSealed(ctx context.Context, t *metadata.Topic, seg *met
 	if _, err := s.deps.ControlPlane.ResolveSegment(ctx, cmd); err != nil {
 		return out, err
 	}
-	s.log.WarnContext(ctx, "a loss was recorded by an operator's order", "topic", t.Name, "segment", seg.ID.String(), "lost_from", uint64(*lostFrom), "recorded_end", uint64(seg.End))
+	s.log.WarnContext(ctx, "operator accepted data loss", "topic", t.Name, "segment", seg.ID.String(), "lost_from", uint64(*lostFrom), "recorded_end", uint64(seg.End))
 	if slices.Contains(seg.Replicas, s.cfg.Self) {
 		s.Upkeep.Damaged(seg.ID)
 	}
-	out.CanLoseFrom, out.Advice = nil, "the loss is recorded; copies are brought to what is left, and readers are told"
+	out.CanLoseFrom, out.Advice = nil, "the loss is recorded; replicas will be rebuilt from the remaining data, and consumers will see a gap"
 	return out, nil
 }
 
-// inspectReplicas asks every broker that should hold a copy of a sealed segment how far it verifies. If none is intact, all of them are read together, with the object.
+// inspectReplicas verifies every replica of a sealed segment. If none is intact, it checks what they and the object hold in combination.
 func (s *Service) inspectReplicas(ctx context.Context, seg *metadata.Segment) (h inventory) {
 	for _, b := range slices.Concat(seg.Replicas, seg.Incoming()) {
 		have, err := s.verifyPrefix(ctx, b, seg.ID, heal.Recorded(seg).End)
@@ -170,13 +169,13 @@ func (s *Service) verifyPrefix(ctx context.Context, b storage.BrokerID, id stora
 	return w.Prefix(ctx, id, limit)
 }
 
-// isDecommissioned reports whether an operator has given a broker up: decommissioning, or removed.
+// isDecommissioned reports whether a broker is decommissioning or removed.
 func (s *Service) isDecommissioned(b storage.BrokerID) bool {
 	rec, known := s.deps.ControlPlane.CachedState().Broker(b)
 	return !known || rec.State == root.BrokerDecommissioning
 }
 
-// resolveOpen seals an open segment that can't get its votes any more.
+// resolveOpen reports on an open segment, and with giveUp seals it without its lost replicas.
 func (s *Service) resolveOpen(ctx context.Context, seg *metadata.Segment, giveUp bool) (out Resolution, err error) {
 	var there, away, gone []storage.BrokerID
 	for _, b := range seg.Replicas {
@@ -205,8 +204,8 @@ func (s *Service) resolveOpen(ctx context.Context, seg *metadata.Segment, giveUp
 	if err := s.deps.Coordinator.SealWithout(ctx, seg.ID, gone); err != nil {
 		return out, err
 	}
-	s.log.WarnContext(ctx, "replicas were given up by an operator's order", "segment", seg.ID.String(), "brokers", fmt.Sprint(gone))
-	out.Advice = "the segment is closed at what was left, and readers are told of the loss"
+	s.log.WarnContext(ctx, "operator declared replicas lost", "segment", seg.ID.String(), "brokers", fmt.Sprint(gone))
+	out.Advice = "the segment is sealed with the remaining data, and consumers will see a gap"
 	return out, nil
 }
 

@@ -53,7 +53,7 @@ func TestLossIsGivenUpOnlyWhereNobodyHoldsMore(t *testing.T) {
 		refused(offset(4), storage.ErrInvalid, "--lost-from 6") // broker B holds more
 		refused(offset(7), storage.ErrInvalid, "--lost-from 6") // nobody holds that much
 		w.Do(func() { w.Brokers[brokerB].Verified = holds(10, 1000, 78) })
-		refused(offset(6), storage.ErrConflict, "not what is recorded")
+		refused(offset(6), storage.ErrConflict, "does not match the metadata")
 
 		w.Do(func() {
 			w.Brokers[brokerB].Verified, w.Assembled = holds(6, 600, 6), rangelog.Recorded{End: 8, Bytes: 800, Digest: 8}
@@ -91,8 +91,8 @@ func TestAnObjectCountsBeforeALossIsRecorded(t *testing.T) {
 			says  string
 		}{
 			{rangelog.Recorded{End: 10, Bytes: 1000, Digest: 77}, nil, "nothing is lost"},
-			{rangelog.Recorded{}, storage.ErrUnavailable, "when its bucket answers"},
-			{rangelog.Recorded{End: 10, Bytes: 1000, Digest: 78}, nil, "not what is recorded"},
+			{rangelog.Recorded{}, storage.ErrUnavailable, "when the bucket is available"},
+			{rangelog.Recorded{End: 10, Bytes: 1000, Digest: 78}, nil, "does not match the metadata"},
 		} {
 			w.Do(func() { w.Assembled, w.AssembleErr = step.holds, step.err })
 			if _, err := c.Resolve(t.Context(), seg.ID, offset(0), false); !errors.Is(err, storage.ErrConflict) || !strings.Contains(err.Error(), step.says) {
@@ -131,7 +131,7 @@ func TestOnlyWhatNobodyHoldsIsGivenUp(t *testing.T) {
 		}
 		w.Do(func() { w.Silent = nil })
 		plan, err := c.Resolve(t.Context(), seg.ID, nil, false)
-		if err != nil || plan.CanLoseFrom == nil || *plan.CanLoseFrom != 7 || !strings.HasPrefix(plan.Advice, "1 offsets, from 7 on") || !strings.Contains(plan.Advice, "other 2 behind") {
+		if err != nil || plan.CanLoseFrom == nil || *plan.CanLoseFrom != 7 || !strings.HasPrefix(plan.Advice, "1 offsets, starting at 7") || !strings.Contains(plan.Advice, "2 later offsets") {
 			t.Fatalf("%+v, %v", plan, err)
 		}
 		if _, err := c.Resolve(t.Context(), seg.ID, offset(7), false); err != nil {

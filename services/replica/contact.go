@@ -10,10 +10,10 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// contactTimeout bounds one round of questions.
+// contactTimeout bounds one round of follower probes.
 const contactTimeout = 2 * time.Second
 
-// contact shares rounds of questions to the followers among those who want to know: whoever comes while a round is under way waits for the next.
+// contact shares probe rounds among concurrent callers. A caller that arrives during a round waits for the next one.
 type contact struct {
 	running bool
 	next    *round
@@ -24,8 +24,7 @@ type round struct {
 	err  error
 }
 
-// Contact returns nil once a quorum of the segment's set has answered a question that began after this call: then what this broker has
-// committed is everything that was acknowledged before. Errors: those of Committed; storage.ErrUnavailable if no quorum answers.
+// Contact returns nil once a quorum of replicas has responded to a probe that started after this call. The local committed end then covers every earlier acknowledgement. Errors: those of Committed, and storage.ErrUnavailable without a quorum.
 func (s *Service) Contact(ctx context.Context, id storage.SegmentID) error {
 	if _, err := s.Committed(id); err != nil {
 		return err
@@ -50,11 +49,11 @@ func (s *Service) Contact(ctx context.Context, id storage.SegmentID) error {
 	case <-r.over:
 		return r.err
 	case <-ctx.Done():
-		return fmt.Errorf("no quorum of segment %s answers: %w: %w", id, storage.ErrUnavailable, ctx.Err())
+		return fmt.Errorf("segment %s: no quorum of replicas responded: %w: %w", id, storage.ErrUnavailable, ctx.Err())
 	}
 }
 
-// runContactRounds runs rounds while somebody waits for one.
+// runContactRounds runs probe rounds as long as callers are waiting.
 func (p *primary) runContactRounds(ctx context.Context) {
 	for {
 		p.mu.Lock()
@@ -71,7 +70,7 @@ func (p *primary) runContactRounds(ctx context.Context) {
 	}
 }
 
-// probeFollowers asks every follower whether it still follows, and returns when a quorum does, or cannot.
+// probeFollowers checks that a quorum still accepts appends. It returns as soon as the result is known.
 func (p *primary) probeFollowers(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, contactTimeout)
 	defer cancel()
@@ -105,10 +104,10 @@ func (p *primary) probeFollowers(ctx context.Context) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
-	case p.fenced: // a pass came first: somebody else may serve by now
+	case p.fenced: // another primary may have taken over
 		return fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced)
 	case with < quorum:
-		return fmt.Errorf("segment %s: %d of its set answer, %d are needed: %w", p.id, with, quorum, storage.ErrUnavailable)
+		return fmt.Errorf("segment %s: %d replicas responded, %d are needed: %w", p.id, with, quorum, storage.ErrUnavailable)
 	}
 	return nil
 }

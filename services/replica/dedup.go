@@ -15,18 +15,16 @@ import (
 	"github.com/malachilog/malachi/storage/producers"
 )
 
-// A producer that has no answer sends its batch again, and may meet another primary. So the first append to a segment waits until the table of producers was read
-// that the range had at the recorded end of its last segment. It lies in front of the data of this one then, for those who come next.
+// A producer's retry may reach a different primary. The first append to a segment therefore waits until the producer table at the end of the previous segment has been loaded. The table is then written before the new data, where the next primary finds it.
 
 const (
-	// minDedupWindow is how long after the last segment was closed the producers of a range are known,
-	// unless Config.ProducerExpiry is longer.
+	// minDedupWindow is how long after the last seal a range remembers its producers, unless Config.ProducerExpiry is longer.
 	minDedupWindow = time.Hour
-	// tablePause is the longest one between two attempts to read it.
+	// tablePause is the longest delay between attempts to load the table.
 	tablePause = 250 * time.Millisecond
 	// expiredTimeout bounds a read from the bucket for producers that have expired.
 	expiredTimeout = 3 * time.Second
-	// tablePage is how much is read at once to make a table.
+	// tablePage is the read size while loading a table.
 	tablePage = 4 << 20
 )
 
@@ -59,7 +57,7 @@ func (d *dedupState) addHeld(a heldAppend) {
 	d.brokerInflight.Add(int64(len(a.data)))
 }
 
-// takeHeld takes the first n held appends out. Called with mu held.
+// takeHeld removes and returns the first n held appends.
 func (d *dedupState) takeHeld(n int) (taken []heldAppend) {
 	taken, d.held = d.held[:n:n], d.held[n:]
 	for i := range taken {
@@ -69,20 +67,20 @@ func (d *dedupState) takeHeld(n int) (taken []heldAppend) {
 	return taken
 }
 
-// takeExpired takes out what was held for longer than the deadline, and says why. Called with mu held.
+// takeExpired removes the appends that were held past the deadline, and returns them with their error.
 func (d *dedupState) takeExpired(now time.Time, deadline time.Duration) ([]heldAppend, error) {
 	n := 0
 	for n < len(d.held) && now.Sub(d.held[n].since) > deadline {
 		n++
 	}
-	why := fmt.Errorf("what producers have written before cannot be read yet: %w", storage.ErrUnavailable)
+	why := fmt.Errorf("the deduplication state of the range is not loaded yet: %w", storage.ErrUnavailable)
 	if d.loadErr != nil {
 		why = fmt.Errorf("%w: %w", why, d.loadErr)
 	}
 	return d.takeHeld(n), why
 }
 
-// explainHold returns why appends wait for the table, or "". Called with mu held.
+// explainHold returns why appends are waiting for the table, or "".
 func (d *dedupState) explainHold() string {
 	if d.table != nil || d.loadErr == nil {
 		return ""
@@ -90,7 +88,7 @@ func (d *dedupState) explainHold() string {
 	return "its last sealed segment is needed to detect duplicates: " + storage.Text(d.loadErr)
 }
 
-// holdAppend keeps an append back until the table was read. Called with mu held.
+// holdAppend queues an append and starts loading the table if necessary. The caller must hold mu.
 func (p *primary) holdAppend(now time.Time, h *batch.Header, b []byte, done func(wire.Appended, error)) error {
 	if !p.dedup.holding {
 		ctx, cancel := context.WithCancel(p.s.work.Context())
@@ -104,7 +102,7 @@ func (p *primary) holdAppend(now time.Time, h *batch.Header, b []byte, done func
 	return nil
 }
 
-// loadTableAndResume reads the table and appends what was held meanwhile, in order.
+// loadTableAndResume loads the producer table, with retries, and then appends the held batches in order.
 func (p *primary) loadTableAndResume(ctx context.Context) {
 	warnAt := p.s.deps.Now().Add(p.s.cfg.ProduceDeadline)
 	table, err := p.s.history.loadInitialTable(ctx, p)
@@ -135,8 +133,8 @@ func (p *primary) loadTableAndResume(ctx context.Context) {
 		p.mu.Unlock()
 		err := fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced)
 		switch {
-		case cut: // it may be of the same request as the one that comes back in parts, and have its keys
-			err = fmt.Errorf("a batch before it is cut: %w", storage.ErrStaleRoute)
+		case cut: // it could overtake the parts of a split batch with the same keys
+			err = fmt.Errorf("an earlier batch must be split first: %w", storage.ErrStaleRoute)
 		case table != nil:
 			err = p.append(next[0].h, next[0].data, next[0].done, true)
 		}
@@ -147,16 +145,16 @@ func (p *primary) loadTableAndResume(ctx context.Context) {
 	}
 }
 
-// checkSequence says whether a batch is to be appended: an error refuses it, and of a duplicate the caller is told the outcome of the original. Called with mu held.
+// checkSequence reports whether to append a batch. An error rejects it. For a duplicate, done receives the outcome of the original. The caller must hold mu.
 func (p *primary) checkSequence(now time.Time, h *batch.Header, done func(wire.Appended, error)) (appendIt bool, err error) {
 	verdict, at := p.dedup.table.Classify(h)
 	switch verdict {
 	case producers.Stale:
-		return false, fmt.Errorf("batch %d of its producer: %w", h.Sequence, storage.ErrStaleSequence)
+		return false, fmt.Errorf("producer sequence %d: %w", h.Sequence, storage.ErrStaleSequence)
 	case producers.Fenced:
-		return false, fmt.Errorf("epoch %d of its producer: %w", h.Epoch, storage.ErrFencedProducer)
+		return false, fmt.Errorf("producer epoch %d: %w", h.Epoch, storage.ErrFencedProducer)
 	case producers.PartialDuplicate:
-		return false, fmt.Errorf("batch %d of its producer: %w", h.Sequence, storage.ErrResplit)
+		return false, fmt.Errorf("producer sequence %d: %w", h.Sequence, storage.ErrResplit)
 	case producers.Duplicate:
 		return false, p.ackDuplicate(now, h, at, done)
 	}
@@ -168,7 +166,7 @@ func (p *primary) ackDuplicate(now time.Time, h *batch.Header, at producers.Loca
 	end := storage.EndAfter(at.Last, 1)
 	a := wire.Appended{Base: end.Next() - storage.Offset(h.Records), End: end, AppendTime: at.AppendTime, Duplicate: true}
 	here := at.Range == p.id.Range && at.Last >= p.base
-	if here && end > p.machine.Committed() { // whoever asked first waits as well
+	if here && end > p.machine.Committed() { // the original is not committed yet
 		i := slices.IndexFunc(p.waiters, func(w waiter) bool { return w.a.End > end })
 		if i < 0 {
 			i = len(p.waiters)
@@ -177,7 +175,7 @@ func (p *primary) ackDuplicate(now time.Time, h *batch.Header, at producers.Loca
 		return nil
 	}
 	quorum := p.quorum
-	if !p.s.work.Start(func(ctx context.Context) { // what done does is not ours, and may take the lock
+	if !p.s.work.Start(func(ctx context.Context) { // done may take the lock
 		if !here {
 			if err := p.s.history.checkDurable(ctx, at, quorum); err != nil {
 				done(wire.Appended{}, err)
@@ -213,7 +211,7 @@ func (p *primary) maybeWriteTable(now time.Time) error {
 	return nil
 }
 
-// captureTable remembers the table of a segment that is fenced, for its successors here. Called with mu held.
+// captureTable returns the final table of a fenced segment, for a successor on this broker. The caller must hold mu.
 func (p *primary) captureTable() *cachedTable {
 	if p.dedup.table == nil || p.machine.Next() == p.base {
 		return nil

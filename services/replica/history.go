@@ -14,11 +14,11 @@ import (
 	"github.com/malachilog/malachi/storage/producers"
 )
 
-// cachedTable is the table of a range at an end, from when this process was its primary.
+// cachedTable is the producer table at the end of a segment that this process was the primary of.
 type cachedTable struct {
 	id    storage.SegmentID
 	end   storage.End
-	table *producers.Table // nobody writes to it any more
+	table *producers.Table // immutable
 	at    time.Time
 }
 
@@ -38,7 +38,7 @@ func (h *producerHistory) cacheTable(k *cachedTable) {
 	h.tables[k.id.Range] = k
 }
 
-// evictTables drops the tables that nobody needs any more.
+// evictTables drops cached tables that are older than minDedupWindow.
 func (h *producerHistory) evictTables(now time.Time) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -49,13 +49,13 @@ func (h *producerHistory) evictTables(now time.Time) {
 	}
 }
 
-// loadInitialTable is the table with which the segment of a primary begins.
+// loadInitialTable returns the producer table with which a primary's segment starts.
 func (h *producerHistory) loadInitialTable(ctx context.Context, p *primary) (*producers.Table, error) {
 	t, err := h.deps.Topic(ctx, p.id.Range.Topic, func(t *metadata.Topic) bool { return t.Segment(p.id) != nil })
 	if err != nil {
 		return nil, err
 	}
-	// Clocks may be set: between two segments the coordinator's count, and from the opening on the time that has passed.
+	// Wall clocks can jump, so use the coordinator's timestamps plus the monotonic time since the open.
 	now := t.Segment(p.id).CreateTime + storage.Time(h.deps.Now().Sub(p.opened))
 	table, err := h.loadRangeTable(ctx, t, t.Range(p.id.Range), p.id.Seq, now, map[storage.RangeID]*producers.Table{})
 	if err != nil {
@@ -64,13 +64,12 @@ func (h *producerHistory) loadInitialTable(ctx context.Context, p *primary) (*pr
 	return producers.Join(p.slice, table), nil
 }
 
-// loadRangeTable is the table of a range at the end of its last segment with records before the one of this number; if there is none, that of its parents. known are those of
-// ranges that were looked at: after splits and merges many ways lead to one.
+// loadRangeTable returns the table at the end of the range's last non-empty segment before the given sequence number, or else the merged tables of its parents. known memoizes the results, because splits and merges create many paths to one ancestor.
 func (h *producerHistory) loadRangeTable(ctx context.Context, t *metadata.Topic, r *metadata.Range, before uint32, now storage.Time, known map[storage.RangeID]*producers.Table) (*producers.Table, error) {
 	for _, seg := range slices.Backward(r.Closed) {
 		switch {
 		case seg.ID.Seq >= before || !seg.HasData():
-		case seg.CreateTime == 0, seg.DeleteTime() != 0, now-seg.SealTime > storage.Time(max(minDedupWindow, h.cfg.ProducerExpiry)): // a restore has brought it back, or retention takes it
+		case seg.CreateTime == 0, seg.DeleteTime() != 0, now-seg.SealTime > storage.Time(max(minDedupWindow, h.cfg.ProducerExpiry)): // restored, deleted or too old
 			return producers.NewTable(), nil
 		default:
 			expired := len(seg.Replicas) == 0 && now-seg.SealTime > storage.Time(h.cfg.ProducerExpiry)
@@ -95,8 +94,7 @@ func (h *producerHistory) loadRangeTable(ctx context.Context, t *metadata.Topic,
 	return producers.Join(r.Slice, all...), nil
 }
 
-// readTable is the table at the recorded end of a closed segment, and no other: a copy may hold more, of which nothing counts.
-// If the producers have expired and the segment is evicted, they are read only as far as the bucket answers.
+// readTable returns the table at exactly the sealed end of a segment, ignoring any excess data in a replica. If the producers have expired and the segment is evicted, the read is best effort.
 func (h *producerHistory) readTable(ctx context.Context, seg *metadata.Segment, expired bool) (*producers.Table, error) {
 	end, size, _ := seg.Remaining()
 	h.mu.RLock()
@@ -105,7 +103,7 @@ func (h *producerHistory) readTable(ctx context.Context, seg *metadata.Segment, 
 	if k != nil && k.id == seg.ID && k.end == end {
 		return k.table, nil
 	}
-	// The table is written again and again: not all of a large segment has to be read.
+	// The table is rewritten periodically, so the tail of a large segment is enough.
 	offsets := uint64(end.Next() - seg.Base)
 	span := offsets
 	if parts := size / uint64(h.cfg.TableEvery); parts > 2 {
@@ -121,7 +119,7 @@ func (h *producerHistory) readTable(ctx context.Context, seg *metadata.Segment, 
 	}
 }
 
-// scanProducers makes the table of what lies between from and end. whole reports whether another table was among it.
+// scanProducers builds a table from the batches between from and end. whole reports whether they included a stored table.
 func (h *producerHistory) scanProducers(ctx context.Context, seg *metadata.Segment, from storage.Offset, end storage.End,
 	expired bool) (table *producers.Table, whole bool, err error) {
 	table = producers.NewTable()
@@ -141,9 +139,8 @@ func (h *producerHistory) scanProducers(ctx context.Context, seg *metadata.Segme
 			if errors.Is(err, storage.ErrUnavailable) && !expired || ctx.Err() != nil {
 				return nil, false, err
 			}
-			// No copy will ever verify, or the producers have expired: the range must not wait.
-			// What is sent again of that part is stored again.
-			h.deps.Logger.WarnContext(ctx, "producers of an unreadable segment are not known", "segment", seg.ID.String(), "error", err)
+			// The data is permanently unreadable or the producers have expired, so do not block the range. Retries of these batches will be stored twice.
+			h.deps.Logger.WarnContext(ctx, "cannot load producers from an unreadable segment; duplicates are possible", "segment", seg.ID.String(), "error", err)
 			return table, true, nil
 		}
 		for i := range batches {
@@ -158,24 +155,24 @@ func (h *producerHistory) scanProducers(ctx context.Context, seg *metadata.Segme
 	return table, whole, nil
 }
 
-// checkDurable reports by nil that what lies at a place of a closed segment is as safe as if it was appended again: by as many disks, or in a bucket.
+// checkDurable returns nil if a batch in a sealed segment is as durable as a new append would be: on as many disks, or in a bucket.
 func (h *producerHistory) checkDurable(ctx context.Context, at producers.Location, quorum int) error {
 	t, err := h.deps.Topic(ctx, at.Range.Topic, func(*metadata.Topic) bool { return true })
 	if err != nil {
 		return fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
 	}
 	r := t.Range(at.Range)
-	if r == nil || at.Last < r.Start { // retention has taken it since
+	if r == nil || at.Last < r.Start { // retention has deleted it
 		return nil
 	}
 	seg := r.SegmentAt(at.Last)
 	if seg == nil {
-		return fmt.Errorf("it was written to a segment that is not on record: %w", storage.ErrOutcomeUnknown)
+		return fmt.Errorf("the batch was written to a segment that is not in the metadata: %w", storage.ErrOutcomeUnknown)
 	}
 	end, _, _ := seg.Remaining()
 	switch {
 	case !end.Holds(at.Last):
-		return fmt.Errorf("it was written, and given up with segment %s: %w", seg.ID, storage.ErrOutcomeUnknown)
+		return fmt.Errorf("the batch was written, but declared lost with segment %s: %w", seg.ID, storage.ErrOutcomeUnknown)
 	case seg.Object != nil, !seg.Thin && seg.SealReason != metadata.SealOperator:
 		return nil
 	}
@@ -186,12 +183,12 @@ func (h *producerHistory) checkDurable(ctx context.Context, at producers.Locatio
 		}
 	}
 	if whole < min(quorum, int(seg.Quorum)) {
-		return fmt.Errorf("it was written, and so far lies on %d disks: %w", whole, storage.ErrOutcomeUnknown)
+		return fmt.Errorf("the batch was written, but only to %d replicas so far: %w", whole, storage.ErrOutcomeUnknown)
 	}
 	return nil
 }
 
-// isReplicaIntact asks a broker whether its copy of a segment is sealed at an end.
+// isReplicaIntact reports whether a broker has an undamaged replica that is sealed at end.
 func (h *producerHistory) isReplicaIntact(ctx context.Context, b storage.BrokerID, id storage.SegmentID, end storage.End) bool {
 	if b == h.cfg.Self {
 		info, err := h.deps.Store.Info(id)

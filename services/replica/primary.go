@@ -17,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// maxWaiterAge is how long an append waits for the recorded end after its segment was fenced here: longer than any caller does.
+// maxWaiterAge limits how long an append waits for its outcome. It exceeds the deadline of any caller.
 const maxWaiterAge = time.Minute
 
 // primary is a segment that this process opened as its primary and serves.
@@ -32,27 +32,27 @@ type primary struct {
 
 	mu         sync.Mutex
 	machine    *replication.Primary
-	feeds      []*feed      // the other members
+	feeds      []*feed      // one per follower
 	last       storage.Time // append time of the newest batch
 	bytes      int64        // of data, appended since the open
 	meter      meter
 	maxBytes   int64 // SegmentMaxBytes, as of maxBytesAt
 	maxBytesAt time.Time
-	// inflight is the bytes that are appended and not committed, waiters who wait for them, in the order of their ends.
+	// inflight is the number of uncommitted bytes. waiters holds those appends, ordered by end.
 	inflight        int64
 	waiters         []waiter
 	recent          []shipped // newest batches, for followers on the live path
 	tailCache       tailCache // newest batches, for readers
 	fenced          bool      // nothing is appended or shipped any more
-	sealRequested   bool      // an urgent pass was asked for and nothing was committed since
+	sealRequested   bool      // a failover was requested and nothing has committed since
 	sealRequestedAt time.Time
 	watchers        map[chan<- struct{}]struct{}
 	contact         contact
-	// drainUntil until: a pass asked to stop accepting. It lapses by itself if no fence follows.
+	// drainUntil rejects appends ahead of a seal. It expires in case no fence follows.
 	drainUntil time.Time
 	idle       chan struct{} // closed when inflight falls to 0 during a drain
 	dedup      dedupState
-	// Since when the own disk has made no progress with what was queued to it, and since when it refuses. Zero: all is well.
+	// When the local disk stopped making progress, and when it began to reject appends. Zero while it is healthy.
 	stalledSince, rejectingSince time.Time
 }
 
@@ -64,8 +64,7 @@ type waiter struct {
 	done  func(wire.Appended, error)
 }
 
-// diskFullDelay is how long a primary whose disk is full serves a segment before it asks for a pass. Where every broker's disk is full, passes help nothing, and
-// come no more often.
+// diskFullDelay is the minimum age of a segment before a full disk triggers a failover. It limits the rate of useless failovers when all disks are full.
 const diskFullDelay = 10 * time.Second
 
 // shipped is a batch that followers may still need.
@@ -73,7 +72,7 @@ type shipped struct {
 	base storage.Offset
 	end  storage.End
 	data []byte
-	own  bool // data is nobody else's: it keeps no message alive of which it was a part
+	own  bool // data is a private copy that pins no larger message
 }
 
 func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o wire.Open) *primary {
@@ -89,19 +88,14 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 		}
 	}
 	if s.deps.Topic == nil || h.ID.Seq == 0 && len(h.Lineage) == 0 {
-		p.dedup.table = producers.NewTable() // nobody has written yet
+		p.dedup.table = producers.NewTable() // the range has no history
 	}
 	return p
 }
 
-// Append stamps b in place with the next offsets, the append time and the slice it covers, queues it to the journal and to every follower. done
-// is called when a quorum has it durable, or with storage.ErrOutcomeUnknown if that can't be known, or with storage.ErrFenced if the recorded
-// end of the segment says that it is not in. The caller gives b away. A batch that its producer has sent before is not appended again: done is called with the
-// outcome of the original.
+// Append assigns b its offsets, append time and slice in place, and queues it to the journal and all followers. It takes ownership of b. done is called once a quorum has fsynced the batch, with storage.ErrOutcomeUnknown if that cannot be determined, or with storage.ErrFenced if the segment was sealed before the batch. A duplicate is not appended, and gets the outcome of the original.
 //
-// A returned error means that nothing was appended, and done may be called with the same ones: storage.ErrStaleRoute (not served here; look the route up again),
-// ErrFenced, ErrSealed, ErrOverloaded, ErrDiskFull, ErrStorageFailed, ErrStaleSequence, ErrFencedProducer, ErrResplit (cut the batch), ErrUnavailable (what
-// its producer has written before cannot be read now).
+// A returned error means that nothing was appended. done can receive the same errors: storage.ErrStaleRoute (not served here), ErrFenced, ErrSealed, ErrOverloaded, ErrDiskFull, ErrStorageFailed, ErrStaleSequence, ErrFencedProducer, ErrResplit (split the batch) and ErrUnavailable (the deduplication state cannot be loaded).
 func (s *Service) Append(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error {
 	p, err := s.requirePrimary(id)
 	if err != nil {
@@ -114,8 +108,7 @@ func (s *Service) Append(id storage.SegmentID, b []byte, done func(wire.Appended
 	return p.append(h, b, done, false)
 }
 
-// append makes room outside of the lock: a disk that hangs must not keep others from asking what is wrong with this primary, and from passing it by. first: it
-// was held, and those that are held still come behind it.
+// append appends a batch, growing the file if necessary. It does that outside the lock, so that a hung disk does not block a failover. first is set for a held batch, which goes ahead of those still held.
 func (p *primary) append(h batch.Header, b []byte, done func(wire.Appended, error), first bool) error {
 	for {
 		err := p.tryAppend(h, b, done, first)
@@ -135,7 +128,7 @@ func (p *primary) append(h batch.Header, b []byte, done func(wire.Appended, erro
 	}
 }
 
-// noSpaceError says that the segment's file has to grow first: for the batch, or for the table that goes before it.
+// noSpaceError means that the segment file must grow before the batch or the producer table fits.
 type noSpaceError struct{ size int }
 
 func (*noSpaceError) Error() string { return rangelog.ErrNoRoom.Error() }
@@ -153,7 +146,7 @@ func (p *primary) tryAppend(h batch.Header, b []byte, done func(wire.Appended, e
 	if appendIt, err := p.checkSequence(now, &h, done); !appendIt {
 		return err
 	}
-	// Before the batch, so that whoever finds this one in the log has the table, too.
+	// Write the table first, so that any log that has the batch also has the table.
 	if err := p.maybeWriteTable(now); err != nil {
 		return err
 	}
@@ -163,11 +156,11 @@ func (p *primary) tryAppend(h batch.Header, b []byte, done func(wire.Appended, e
 	p.dedup.table.Record(p.id.Range, &h)
 	p.dedup.sinceTable += int64(len(b))
 	p.meter.countBatch(&h, b)
-	p.addBytes(int64(len(b))) // tables do not count: that of many producers may be larger than a small segment
+	p.addBytes(int64(len(b))) // exclude tables, which can be larger than a small segment
 	return nil
 }
 
-// writeBatch appends a batch, and leaves in h what it was stamped with. Called with mu held.
+// writeBatch stamps and appends a batch, and updates h to match. The caller must hold mu.
 func (p *primary) writeBatch(now time.Time, h *batch.Header, b []byte, done func(wire.Appended, error)) error {
 	size := int64(len(b))
 	base, err := p.machine.AssignOffsets(h.Records)
@@ -176,7 +169,7 @@ func (p *primary) writeBatch(now time.Time, h *batch.Header, b []byte, done func
 	}
 	at := max(p.clock+storage.Time(now.Sub(p.opened)), p.last)
 	covered := p.slice
-	if p.slice.Covers(h.Slice) { // a part keeps the slice it was cut for: it is never widened
+	if p.slice.Covers(h.Slice) { // never widen the slice of a split part
 		covered = h.Slice
 	}
 	batch.Stamp(b, base, at, covered)
@@ -207,19 +200,19 @@ func (p *primary) writeBatch(now time.Time, h *batch.Header, b []byte, done func
 	return nil
 }
 
-// handleStoreError notes what the own disk refused an append with. Called with mu held.
+// handleStoreError updates the primary's state after the local store rejected an append. The caller must hold mu.
 func (p *primary) handleStoreError(now time.Time, err error) {
 	switch {
 	case errors.Is(err, storage.ErrFenced), errors.Is(err, storage.ErrSealed), errors.Is(err, storage.ErrUnknownSegment), errors.Is(err, storage.ErrStorageFailed):
-		p.machine.Stop(err) // for ever: only a pass fences, and a disk that has failed is never believed again
+		p.machine.Stop(err) // fences and disk failures are permanent
 	case errors.Is(err, storage.ErrDiskFull) && len(p.feeds) > 0 && now.Sub(p.opened) > diskFullDelay:
-		p.s.deps.RequestSeal(p.id, replication.ReasonDrain) // another broker may have room
+		p.s.deps.RequestSeal(p.id, replication.ReasonDrain) // another broker may have space
 	case errors.Is(err, storage.ErrOverloaded) && p.rejectingSince.IsZero():
 		p.rejectingSince = now
 	}
 }
 
-// checkAccepting says why nothing can be appended now. Called with mu held.
+// checkAccepting returns an error if the segment cannot accept size more bytes now. The caller must hold mu.
 func (p *primary) checkAccepting(now time.Time, size int64) error {
 	if now.Sub(p.maxBytesAt) >= time.Second {
 		p.maxBytes, p.maxBytesAt = p.s.deps.SegmentMaxBytes(p.id.Range.Topic), now
@@ -228,9 +221,9 @@ func (p *primary) checkAccepting(now time.Time, size int64) error {
 	case p.fenced:
 		return fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced)
 	case now.Before(p.drainUntil):
-		return fmt.Errorf("segment %s is being closed: %w", p.id, storage.ErrFenced)
+		return fmt.Errorf("segment %s is being sealed: %w", p.id, storage.ErrFenced)
 	case p.maxBytes > 0 && p.bytes >= 2*p.maxBytes:
-		return fmt.Errorf("segment %s has twice its size, and its metadata has not closed it: %w", p.id, storage.ErrFenced)
+		return fmt.Errorf("segment %s has reached twice its maximum size and is not sealed yet: %w", p.id, storage.ErrFenced)
 	case p.inflight+p.dedup.heldBytes > 0 && p.inflight+p.dedup.heldBytes+size > p.s.cfg.MaxInflight:
 		return fmt.Errorf("segment %s has %d bytes in flight: %w", p.id, p.inflight+p.dedup.heldBytes, storage.ErrOverloaded)
 	case p.s.inflight.Load() > p.s.cfg.MaxInflightAll:
@@ -239,7 +232,7 @@ func (p *primary) checkAccepting(now time.Time, size int64) error {
 	return nil
 }
 
-// addBytes counts bytes and says once when the segment has its size. Called with mu held.
+// addBytes counts appended bytes, and signals once when the segment reaches its maximum size. The caller must hold mu.
 func (p *primary) addBytes(size int64) {
 	p.bytes += size
 	if p.maxBytes > 0 && p.bytes >= p.maxBytes && p.bytes-size < p.maxBytes {
@@ -278,13 +271,13 @@ func (p *primary) trimRecent() {
 	}
 }
 
-// onLocalSync counts the own barrier of an append.
+// onLocalSync handles the result of the local fsync of an append.
 func (p *primary) onLocalSync(end storage.End, err error) {
 	p.mu.Lock()
 	if err != nil {
 		p.machine.Gone(p.s.cfg.Self, err)
 		p.machine.Stop(err)
-		if len(p.feeds) == 0 { // nobody else can have it
+		if len(p.feeds) == 0 { // no other replica can have it
 			p.mu.Unlock()
 			p.failWaiters(fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err))
 			return
@@ -301,7 +294,7 @@ func (p *primary) onLocalSync(end storage.End, err error) {
 	p.unlockAndNotify(p.confirmEnd(p.s.cfg.Self, end))
 }
 
-// confirmEnd counts a member's end and takes out the waiters below what is committed then. Called with mu held.
+// confirmEnd records a replica's durable end, and removes and returns the waiters that are now committed. The caller must hold mu.
 func (p *primary) confirmEnd(member storage.BrokerID, end storage.End) (ready []waiter) {
 	before := p.machine.Committed()
 	committed := p.machine.Confirm(member, end)
@@ -316,7 +309,7 @@ func (p *primary) confirmEnd(member storage.BrokerID, end storage.End) (ready []
 	return p.takeWaiters(n)
 }
 
-// takeWaiters takes the first n waiters out. Called with mu held.
+// takeWaiters removes and returns the first n waiters. The caller must hold mu.
 func (p *primary) takeWaiters(n int) (taken []waiter) {
 	taken, p.waiters = p.waiters[:n:n], p.waiters[n:]
 	size := int64(0)
@@ -332,7 +325,7 @@ func (p *primary) takeWaiters(n int) (taken []waiter) {
 	return taken
 }
 
-// unlockAndNotify tells waiters that they have their quorum, then readers that there is more: outside the lock, for what they do is not ours.
+// unlockAndNotify releases mu, completes the committed appends and then wakes consumers. The callbacks must not run under the lock.
 func (p *primary) unlockAndNotify(ready []waiter) {
 	watched := len(p.watchers) > 0
 	p.mu.Unlock()
@@ -355,7 +348,7 @@ func (p *primary) unlockAndNotify(ready []waiter) {
 	}
 }
 
-// stopAppends ends serving. It reports whether appends wait for the recorded end, and gives the table of producers as it stands.
+// stopAppends fences the primary. It reports whether appends are waiting for the sealed end, and returns the final producer table.
 func (p *primary) stopAppends() (waiting bool, table *cachedTable) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -371,7 +364,7 @@ func (p *primary) stopAppends() (waiting bool, table *cachedTable) {
 	return len(p.waiters) > 0, p.captureTable()
 }
 
-// resolveWaiters gives each waiting append its outcome by the recorded end: below it, it is in, and the outcome is held; else it never will be.
+// resolveWaiters completes all waiting appends. Those within the sealed end get the outcome held, and the others storage.ErrFenced.
 func (p *primary) resolveWaiters(end storage.End, held error) {
 	p.mu.Lock()
 	all := p.takeWaiters(len(p.waiters))
@@ -380,12 +373,12 @@ func (p *primary) resolveWaiters(end storage.End, held error) {
 		if w.a.End <= end {
 			w.done(w.a, held)
 		} else {
-			w.done(wire.Appended{}, fmt.Errorf("segment %s was closed at %d, below it: %w", p.id, end, storage.ErrFenced))
+			w.done(wire.Appended{}, fmt.Errorf("segment %s was sealed at %d, before this batch: %w", p.id, end, storage.ErrFenced))
 		}
 	}
 }
 
-// failWaiters gives all that wait the same error.
+// failWaiters fails all waiting appends with err.
 func (p *primary) failWaiters(err error) {
 	p.mu.Lock()
 	all := p.takeWaiters(len(p.waiters))
@@ -395,8 +388,7 @@ func (p *primary) failWaiters(err error) {
 	}
 }
 
-// compactRecent has the batches that are still kept for followers lie in memory of their own, and returns their bytes: each was part of a message that may be much
-// larger.
+// compactRecent copies the batches buffered for followers, so that they no longer pin the larger messages they arrived in. It returns their total size.
 func (p *primary) compactRecent() (bytes int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -409,7 +401,7 @@ func (p *primary) compactRecent() (bytes int64) {
 	return bytes
 }
 
-// limitFollowerBuffers bounds what is kept for each follower.
+// limitFollowerBuffers sets the maximum bytes buffered for each follower.
 func (p *primary) limitFollowerBuffers(live int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -419,7 +411,7 @@ func (p *primary) limitFollowerBuffers(live int64) {
 	p.trimRecent()
 }
 
-// checkTimeouts is called now and then: a disk that has failed, and an append that waits longer than the deadline, make the primary ask for a pass.
+// checkTimeouts expires old appends, and requests a seal if the disk has failed or a commit is overdue.
 func (p *primary) checkTimeouts(now time.Time, failed error) {
 	p.mu.Lock()
 	p.trimTailCache()
@@ -450,11 +442,10 @@ func (p *primary) checkTimeouts(now time.Time, failed error) {
 	p.maybeRequestSeal()
 }
 
-// sealRequestInterval is how often an urgent pass is asked for while nothing comes of it.
+// sealRequestInterval is the minimum time between repeated failover requests.
 const sealRequestInterval = time.Second
 
-// findFailoverReason says why another broker should become the range's primary, or nothing. One whose disk hangs may have its quorum from the others; it is passed by all the same,
-// before what waits for the disk has filled its memory. Called with mu held.
+// findFailoverReason returns why the range needs another primary, or "". A primary with a hung disk is replaced even if its followers form a quorum, before pending writes fill its memory. The caller must hold mu.
 func (p *primary) findFailoverReason(now time.Time) replication.Reason {
 	why, urgent, _ := p.machine.Due()
 	late := func(since time.Time) bool { return !since.IsZero() && now.Sub(since) > p.s.cfg.ProduceDeadline }
@@ -467,7 +458,7 @@ func (p *primary) findFailoverReason(now time.Time) replication.Reason {
 	return ""
 }
 
-// maybeRequestSeal asks for a pass if one is due: at once if nothing more can be committed without it.
+// maybeRequestSeal asks the coordinator for a failover if one is needed.
 func (p *primary) maybeRequestSeal() {
 	p.mu.Lock()
 	now := p.s.deps.Now()

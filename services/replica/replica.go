@@ -1,12 +1,11 @@
-// Package replica keeps the replicas of one broker. It carries out what storage/replication decides, on the disk that storage/rangelog keeps:
+// Package replica manages the segment replicas of one broker. It executes the decisions of storage/replication on a storage/rangelog store.
 //
-//   - primary.go takes the records of the open segments that this broker is the primary of; ship.go sends them to the followers;
-//   - producers.go keeps what is sent again from being stored again;
-//   - pass.go does what a pass asks of a replica, until its segment is sealed;
-//   - server.go answers other brokers.
+//   - primary.go appends to the open segments that this broker is the primary of, and ship.go replicates them.
+//   - dedup.go and history.go deduplicate producer retries.
+//   - seal.go is the replica's side of the seal protocol.
+//   - server.go handles requests from other brokers.
 //
-// Every method is safe for concurrent use. Run owns the goroutines. The done function of an append runs on one of them, or on the journal's writer, and must return at
-// once. What a primary knows is in memory only: after a restart it serves no segment of before, and a pass closes each (INV-D5).
+// All methods are safe for concurrent use. Run owns the goroutines. The done callback of an append runs on one of them or on the journal's writer, and must not block. A primary's state is in memory only: after a restart it serves none of its earlier segments, and the coordinator seals them (INV-D5).
 package replica
 
 import (
@@ -42,14 +41,13 @@ type Config struct {
 	MaxInflightAll int64
 	// MaxLag is how many bytes a follower may be behind before it catches up from the log. Default 32 MiB.
 	MaxLag int64
-	// MaxKept bounds what is kept in memory for followers that are behind, over all segments: beyond it they catch up from the log sooner. Default 128 MiB.
+	// MaxKept limits the bytes buffered for lagging followers over all segments. Above it, they catch up from the log sooner. Default 128 MiB.
 	MaxKept int64
-	// TableEvery is how many bytes of a segment come before the table of its producers is written again, so that nobody has to read much more than that to know
-	// them. Default 256 MiB.
+	// TableEvery is the number of bytes after which the producer table is rewritten. It bounds the read that restores the table. Default 256 MiB.
 	TableEvery int64
-	// ProduceDeadline is how old the oldest append that is not committed may be before the primary asks for a pass. Default 5 s.
+	// ProduceDeadline is how long an append may stay uncommitted before the primary requests a seal. Default 5 s.
 	ProduceDeadline time.Duration
-	// DrainGrace is how long a drain may settle what is in flight. Default 1 s.
+	// DrainGrace is how long a drain waits for in-flight appends. Default 1 s.
 	DrainGrace time.Duration
 	// ProducerExpiry is how long after a segment was sealed its producers are
 	// certain to be remembered. Default 1 h.
@@ -87,28 +85,27 @@ func (c *Config) setDefaults() {
 type Deps struct {
 	Store  *rangelog.Store
 	Logger *slog.Logger
-	// Peers is the way to the other brokers.
+	// Peers connects to the other brokers.
 	Peers *rpc.Peers
-	// StillOpen asks the topic's metadata, by a linearizable read, whether the record says that a segment is open. Nil: it is (tests).
+	// StillOpen checks with a linearizable read that a segment is open. Tests may leave it nil.
 	StillOpen func(ctx context.Context, topic string, id storage.SegmentID) (bool, error)
-	// RequestSeal asks the coordinator of a segment for a pass. It must not block. Nil: nobody is asked.
+	// RequestSeal asks the coordinator to seal a segment. It is optional and must not block.
 	RequestSeal func(id storage.SegmentID, why replication.Reason)
-	// Restart has the broker end and recover its folder anew. It must not block. Nil: nobody can ask for it.
+	// Restart makes the broker stop and recover its data directory. It is optional and must not block.
 	Restart func()
-	// SegmentMaxBytes is when a segment of a topic asks to be closed; at twice that it takes no more. Asked about once a second per segment, without
-	// waiting for anything. Nil or 0: never.
+	// SegmentMaxBytes returns the size at which a topic's segments are sealed. At twice that size, appends are rejected. It is called about once a second per segment and must not block. Nil or 0 means no limit.
 	SegmentMaxBytes func(storage.TopicUID) int64
-	// Topic returns a topic as soon as until is true of it in the local view: see controlplane.Await. Nil: no segment follows another one (tests).
+	// Topic waits until the cached topic satisfies until; see controlplane.TopicCache.Await. If it is nil, as in tests, segments have no predecessors.
 	Topic func(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error)
-	// ReadClosed reads a closed segment from any copy, or its object: see Router.Read. Needed with Topic.
+	// ReadClosed reads a sealed segment; see router.Router.Read. It is required if Topic is set.
 	ReadClosed func(ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, storage.End, error)
-	// Committed, if not nil, is told how long each batch waited for its quorum. It must return at once.
+	// Committed receives the commit latency of each batch. It is optional and must not block.
 	Committed func(waited time.Duration)
 	// Now reads the clock; only differences of it are used, for append times within one segment. Default time.Now.
 	Now func() time.Time
 }
 
-// Service is one broker's replicas.
+// Service manages the replicas of one broker.
 type Service struct {
 	cfg                 Config
 	deps                Deps
@@ -117,15 +114,15 @@ type Service struct {
 	history             *producerHistory
 	closing             chan struct{} // closed when Run ends
 	inflight            atomic.Int64  // over all segments
-	followerBufferBytes int64         // bytes that are kept for each follower of each segment, at most; of Run
+	followerBufferBytes int64         // current limit per follower and segment; owned by Run
 
 	mu          sync.RWMutex
 	primaries   map[storage.SegmentID]*primary
-	fenced      map[storage.SegmentID]*primary // with appends that wait for the recorded end
+	fenced      map[storage.SegmentID]*primary // with appends that wait for the sealed end
 	shippers    map[storage.BrokerID]*shipper
 	opening     map[storage.SegmentID]bool // being created, with this broker as their primary
 	rejoining   map[storage.SegmentID]bool
-	expected    map[storage.SegmentID]map[chan<- struct{}]struct{} // who waits for a segment to be opened here
+	expected    map[storage.SegmentID]map[chan<- struct{}]struct{} // watchers of segments that are not open yet
 	busy        map[storage.RangeID]bool                           // see Traffic
 	pastTraffic map[storage.RangeID]Traffic                        // of segments that are not served any more
 }
@@ -155,10 +152,10 @@ func New(cfg Config, deps Deps) *Service {
 	return s
 }
 
-// maintenanceInterval is how often a service looks for appends that nobody commits.
+// maintenanceInterval is how often overdue appends are checked for.
 const maintenanceInterval = 250 * time.Millisecond
 
-// Run owns the service's goroutines. It returns when ctx has ended and they have left; appends that wait then are of unknown outcome.
+// Run blocks until ctx is done and all goroutines have returned. Appends that are still waiting then have an unknown outcome.
 func (s *Service) Run(ctx context.Context) error {
 	tick := time.NewTicker(maintenanceInterval)
 	defer tick.Stop()
@@ -177,7 +174,7 @@ func (s *Service) Run(ctx context.Context) error {
 	return nil
 }
 
-// listPrimaries are the primaries that serve or have appends waiting.
+// listPrimaries returns the primaries that are serving or have waiting appends.
 func (s *Service) listPrimaries() []*primary {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -191,8 +188,7 @@ func (s *Service) listPrimaries() []*primary {
 	return out
 }
 
-// runMaintenance asks for passes where appends wait too long for a quorum or the disk is of no use, gives up those that nobody can still be waiting for, and bounds what
-// is kept for followers.
+// runMaintenance checks the timeouts of all primaries, and adjusts the follower buffers to Config.MaxKept.
 func (s *Service) runMaintenance() {
 	now, failed := s.deps.Now(), s.deps.Store.Failed()
 	s.history.evictTables(now)
@@ -221,7 +217,7 @@ func (s *Service) Rejoin(ctx context.Context, id storage.SegmentID) error {
 	return s.deps.Store.Rejoin(ctx, id)
 }
 
-// startRejoin has a follower's replica of an earlier boot verified, so that it takes appends again.
+// startRejoin runs Rejoin in the background, unless it is already running for the segment.
 func (s *Service) startRejoin(id storage.SegmentID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -234,13 +230,12 @@ func (s *Service) startRejoin(id storage.SegmentID) {
 		delete(s.rejoining, id)
 		s.mu.Unlock()
 		if err != nil && ctx.Err() == nil {
-			s.deps.Logger.WarnContext(ctx, "replica does not follow again", "segment", id.String(), "error", err)
+			s.deps.Logger.WarnContext(ctx, "failed to resume replication after a restart", "segment", id.String(), "error", err)
 		}
 	})
 }
 
-// Open opens a replica and, if this broker is its primary, begins to serve it. It returns when the open is durable. Opening again is
-// answered the same. Errors: storage.ErrStaleBoot (recorded under another boot of this broker: a pass is due), those of rangelog.Create.
+// Open durably creates a replica, and starts serving it if this broker is the primary. It is idempotent. Errors: storage.ErrStaleBoot (the segment was assigned to an earlier boot and must be sealed), and those of rangelog.Store.Create.
 func (s *Service) Open(ctx context.Context, o wire.Open) error {
 	h, _, err := segment.ParseHeader(o.Header)
 	if err != nil {
@@ -319,8 +314,7 @@ func (s *Service) isOpening(id storage.SegmentID) bool {
 	return s.opening[id]
 }
 
-// checkStillOpen refuses to make a replica of a segment that the record does not call open (any more). A segment that was closed and dropped has no
-// fence left here; an order to open it that comes late must not bring it back to life.
+// checkStillOpen refuses to create a replica of a segment that the metadata does not list as open. A dropped replica leaves no fence, so a delayed request could otherwise revive it.
 func (s *Service) checkStillOpen(ctx context.Context, h *segment.Header) error {
 	if _, err := s.deps.Store.Info(h.ID); err == nil || s.deps.StillOpen == nil {
 		return nil
@@ -356,7 +350,7 @@ func (s *Service) Committed(id storage.SegmentID) (storage.End, error) {
 		if s.isOpening(id) {
 			return 0, fmt.Errorf("segment %s is being opened: %w", id, storage.ErrUnknownSegment)
 		}
-		if p = s.findPrimary(id); p == nil { // it may have been opened between the two looks
+		if p = s.findPrimary(id); p == nil { // it may have been opened between the two checks
 			return 0, err
 		}
 	}
@@ -365,7 +359,7 @@ func (s *Service) Committed(id storage.SegmentID) (storage.End, error) {
 	return p.machine.Committed(), nil
 }
 
-// Load is what a served segment holds, for size and age.
+// Load is the size and age of a served segment.
 type Load struct {
 	Segment storage.SegmentID
 	Bytes   int64
@@ -376,7 +370,7 @@ type Load struct {
 	Blocked string
 }
 
-// Full has a token when some segment has reached its size since the last look.
+// Full returns a channel that is signaled when a segment reaches its maximum size.
 func (s *Service) Full() <-chan struct{} { return s.full }
 
 // Serving lists the segments that are served here.
@@ -392,7 +386,7 @@ func (s *Service) Serving() []Load {
 	return out
 }
 
-// Lags is how many bytes of the segments served here each follower has not confirmed: of those that are behind, rounded up by 1 MiB a segment at most.
+// Lags returns the unconfirmed bytes per follower, over all segments served here. For a lagging follower it may be up to 1 MiB per segment too high.
 func (s *Service) Lags() map[storage.BrokerID]int64 {
 	out := map[storage.BrokerID]int64{}
 	s.mu.RLock()
@@ -416,7 +410,7 @@ func (s *Service) OffsetAt(id storage.SegmentID, at storage.Time) (storage.Offse
 	return o, err
 }
 
-// ClearFailed has this broker recover its folder anew, if its storage has failed. storage.ErrConflict: it has not.
+// ClearFailed restarts the broker to recover from a storage failure. It returns storage.ErrConflict if the storage has not failed.
 func (s *Service) ClearFailed(context.Context) error {
 	if s.deps.Store.Failed() == nil {
 		return fmt.Errorf("the storage of broker %s has not failed: %w", s.cfg.Self, storage.ErrConflict)

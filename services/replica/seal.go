@@ -15,11 +15,10 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// probeTimeout bounds the answer to a question of a pass, which waits about a second for it.
+// probeTimeout bounds a probe of other replicas. The coordinator waits about one second for Ask.
 const probeTimeout = 700 * time.Millisecond
 
-// Ask answers the first question of a pass: does this broker serve the segment, and is its quorum up? The quorum is asked: where nobody writes, a primary knows
-// nothing of followers that are gone.
+// Ask reports whether this broker serves the segment with a working quorum. It probes the followers, because an idle primary does not notice their failure.
 func (s *Service) Ask(ctx context.Context, id storage.SegmentID) (serving bool, err error) {
 	p := s.findPrimary(id)
 	if p == nil || s.deps.Store.Failed() != nil {
@@ -36,7 +35,7 @@ func (s *Service) Ask(ctx context.Context, id storage.SegmentID) (serving bool, 
 	return s.Contact(ctx, id) == nil, nil
 }
 
-// Drain stops accepting appends to the segment and waits, at most the grace, until what is in flight has settled.
+// Drain stops accepting appends to the segment, and waits up to Config.DrainGrace for those in flight.
 func (s *Service) Drain(ctx context.Context, id storage.SegmentID) error {
 	p := s.findPrimary(id)
 	if p == nil {
@@ -65,16 +64,16 @@ func (s *Service) Drain(ctx context.Context, id storage.SegmentID) error {
 	return nil
 }
 
-// Fence fences the replica and returns its vote. See rangelog.Store.Fence for the errors; a replica whose storage has failed never votes.
+// Fence fences the replica and returns its durable end. A replica on failed storage returns an error; see rangelog.Store.Fence.
 func (s *Service) Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.Vote, error) {
 	v, err := s.deps.Store.Fence(ctx, id, header)
-	if err == nil || s.Fenced(id) { // whoever asked may be gone by now: the fence counts all the same
+	if err == nil || s.Fenced(id) { // the fence holds even if the caller has gone
 		s.stopServing(id)
 	}
 	return v, err
 }
 
-// Fenced reports whether a replica is fenced here and neither sealed nor dropped: a pass has begun and is not over.
+// Fenced reports whether the local replica is fenced, but not yet sealed or dropped.
 func (s *Service) Fenced(id storage.SegmentID) bool {
 	info, err := s.deps.Store.Info(id)
 	return err == nil && info.State == replication.StateFenced.String()
@@ -95,7 +94,7 @@ func (s *Service) fencePrimary(id storage.SegmentID) *primary {
 	}
 	delete(s.primaries, id)
 	waiting, table := p.stopAppends()
-	if waiting { // for the recorded end
+	if waiting { // for the sealed end
 		s.fenced[id] = p
 	}
 	if table != nil {
@@ -104,13 +103,12 @@ func (s *Service) fencePrimary(id storage.SegmentID) *primary {
 	return p
 }
 
-// ResolveAsUnknown gives every append that waits and lies below the recorded end of a segment an unknown outcome: it is in, but fewer copies than a quorum held that end when
-// it was recorded. Those beyond it are refused.
+// ResolveAsUnknown completes the waiting appends of a segment whose sealed end was on fewer replicas than a quorum. Those within end get an unknown outcome, and the others are rejected.
 func (s *Service) ResolveAsUnknown(id storage.SegmentID, end storage.End) {
-	s.resolveWaiters(id, end, fmt.Errorf("segment %s was closed by fewer replicas than a quorum: %w", id, storage.ErrOutcomeUnknown))
+	s.resolveWaiters(id, end, fmt.Errorf("segment %s was sealed with fewer replicas than a quorum: %w", id, storage.ErrOutcomeUnknown))
 }
 
-// resolveWaiters gives every append that waits its outcome by the recorded end: below it, that is held, or success if it is nil.
+// resolveWaiters stops serving a segment and completes its waiting appends. Those within end get held, where nil means success.
 func (s *Service) resolveWaiters(id storage.SegmentID, end storage.End, held error) {
 	s.stopServing(id)
 	s.mu.Lock()
@@ -122,13 +120,13 @@ func (s *Service) resolveWaiters(id storage.SegmentID, end storage.End, held err
 	}
 }
 
-// Seal completes a replica at the recorded end and digest.
+// Seal finalizes a replica at the end and digest in the metadata.
 func (s *Service) Seal(ctx context.Context, id storage.SegmentID, end storage.End, digest storage.Digest) error {
 	s.resolveWaiters(id, end, nil)
 	return s.deps.Store.Seal(ctx, id, end, digest)
 }
 
-// Drop removes a replica that a recorded fact condemns.
+// Drop deletes a replica. The caller must have proof from the metadata that it is obsolete.
 func (s *Service) Drop(ctx context.Context, id storage.SegmentID) error {
 	s.stopServing(id)
 	s.mu.Lock()
@@ -141,8 +139,7 @@ func (s *Service) Drop(ctx context.Context, id storage.SegmentID) error {
 	return s.deps.Store.Drop(ctx, id)
 }
 
-// Extend brings a fenced replica to an end by reading what it lacks from the holder's copy, batch by verified batch. It returns the end and
-// digest that are durable here then. Errors: rpc.ErrHolderFailed (the holder could not ship what it claims), else the own replica's.
+// Extend copies verified batches from holder until a fenced replica reaches end, and returns the durable end and digest. It returns rpc.ErrHolderFailed if the holder cannot supply the data. Other errors are local.
 func (s *Service) Extend(ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End) (storage.End, storage.Digest, error) {
 	info, err := s.deps.Store.Info(id)
 	if err != nil {
@@ -151,7 +148,7 @@ func (s *Service) Extend(ctx context.Context, id storage.SegmentID, holder stora
 	for at := info.End; at < end; {
 		batches, err := s.readFrom(ctx, holder, id, at.Next(), end)
 		if err == nil && len(batches) == 0 {
-			err = fmt.Errorf("it has nothing at %d", at)
+			err = fmt.Errorf("no data at offset %d", at)
 		}
 		if err != nil {
 			return 0, 0, fmt.Errorf("extend %s from broker %s: %w: %w", id, holder, rpc.ErrHolderFailed, err)
@@ -160,7 +157,7 @@ func (s *Service) Extend(ctx context.Context, id storage.SegmentID, holder stora
 			return 0, 0, fmt.Errorf("extend %s: %w", id, err)
 		}
 	}
-	v, err := s.deps.Store.Fence(ctx, id, nil) // it is fenced: this only waits for the barrier, and gives the digest
+	v, err := s.deps.Store.Fence(ctx, id, nil) // already fenced: this waits for the fsync and gets the digest
 	if err != nil {
 		return 0, 0, fmt.Errorf("extend %s: %w", id, err)
 	}
@@ -190,9 +187,9 @@ func (s *Service) appendFenced(ctx context.Context, id storage.SegmentID, batche
 	return end, nil
 }
 
-// readFrom reads from a fenced or sealed copy, here or there.
+// readFrom reads a fenced or sealed replica, local or remote.
 func (s *Service) readFrom(ctx context.Context, holder storage.BrokerID, id storage.SegmentID, from storage.Offset, limit storage.End) ([]reader.Batch, error) {
-	ctx, cancel := context.WithTimeout(ctx, wire.ReadTimeout) // the holder may have hung since it voted
+	ctx, cancel := context.WithTimeout(ctx, wire.ReadTimeout) // the holder may have hung since it was fenced
 	defer cancel()
 	if holder == s.cfg.Self {
 		return s.readWritten(ctx, id, from, limit, maxPage)
@@ -205,7 +202,7 @@ func (s *Service) readFrom(ctx context.Context, holder storage.BrokerID, id stor
 	return batches, err
 }
 
-// readWritten reads the own copy, waiting for what is durable and not written to the file yet.
+// readWritten reads the local replica, waiting for journaled data to reach the segment file.
 func (s *Service) readWritten(ctx context.Context, id storage.SegmentID, from storage.Offset, limit storage.End, most int) ([]reader.Batch, error) {
 	wake := make(chan struct{}, 1)
 	defer s.deps.Store.Watch(id, wake)()
@@ -229,7 +226,7 @@ func (s *Service) readWritten(ctx context.Context, id storage.SegmentID, from st
 	}
 }
 
-// Prefix reads the own copy from the front as far as it verifies, at most to limit. An error says nothing of what it holds.
+// Prefix verifies the local replica from its start up to limit, and returns the valid prefix. An error does not imply that data is missing.
 func (s *Service) Prefix(_ context.Context, id storage.SegmentID, limit storage.End) (wire.Prefix, error) {
 	have, fault, err := s.deps.Store.ValidPrefix(id, limit)
 	switch {

@@ -19,20 +19,20 @@ import (
 // maxPage limits the bytes of one Read between brokers, unless a single batch is larger.
 const maxPage = 4 << 20
 
-// Server answers the calls of other brokers. It implements intrav1connect.ReplicaServiceHandler.
+// Server handles requests from other brokers. It implements intrav1connect.ReplicaServiceHandler.
 type Server struct {
 	s               *Service
 	seeObject       SeeObject
 	ships, forwards wire.Sequencer
 }
 
-// SeeObject reports whether the object of a segment is seen from here: see tier.Service.
+// SeeObject reports whether this broker can find the object of a segment in its bucket.
 type SeeObject func(ctx context.Context, id storage.SegmentID, attempt uint32, replace bool) (bool, error)
 
 // NewServer returns the server of a service.
 func NewServer(s *Service, see SeeObject) *Server { return &Server{s: s, seeObject: see} }
 
-// Ship takes what a primary sends. The batches of all segments are queued in the order in which they came, then one barrier is waited for.
+// Ship appends batches from a primary. It queues those of all segments in order, and then waits for the fsync.
 func (v *Server) Ship(ctx context.Context, req *intrav1.ShipRequest) (*intrav1.ShipResponse, error) {
 	out := &intrav1.ShipResponse{Answers: make([]*intrav1.SegmentAnswer, len(req.GetAppends()))}
 	var durable sync.WaitGroup
@@ -42,12 +42,12 @@ func (v *Server) Ship(ctx context.Context, req *intrav1.ShipRequest) (*intrav1.S
 		v.s.appendAsFollower(a, out.Answers[i], &durable)
 	}
 	leave()
-	durable.Wait()     // a barrier returns or the storage has failed: both end it
-	codec.Recycle(ctx) // Append has copied what it took
+	durable.Wait()     // ends with the fsync or a storage failure
+	codec.Recycle(ctx) // Append has copied the batches
 	return out, nil
 }
 
-// appendAsFollower appends what the primary of a segment sends, and fills in the answer once everything it names is durable.
+// appendAsFollower queues the batches of one segment. answer is valid once durable is done.
 func (s *Service) appendAsFollower(a *intrav1.SegmentAppend, answer *intrav1.SegmentAnswer, durable *sync.WaitGroup) {
 	id, err := rpc.ParseSegmentKey(a.GetSegment())
 	if err != nil {
@@ -91,7 +91,7 @@ func (s *Service) appendAsFollower(a *intrav1.SegmentAppend, answer *intrav1.Seg
 	}
 }
 
-// handleContact says whether the replica would take an append now.
+// handleContact fills in whether the replica would accept an append now.
 func (s *Service) handleContact(id storage.SegmentID, answer *intrav1.SegmentAnswer) {
 	err := s.deps.Store.Failed()
 	if err == nil {
@@ -111,7 +111,7 @@ func (s *Service) handleContact(id storage.SegmentID, answer *intrav1.SegmentAns
 	}
 }
 
-// endForRejection is the end that a refusal may tell: of a replica that is behind, never of one that is closed.
+// endForRejection returns the end to report with a rejection. A fenced or sealed replica never reports one. It also starts the rejoin of a restarted replica.
 func (s *Service) endForRejection(id storage.SegmentID, err error) storage.End {
 	if errors.Is(err, storage.ErrStaleBoot) {
 		s.startRejoin(id)
@@ -123,9 +123,9 @@ func (s *Service) endForRejection(id storage.SegmentID, err error) storage.End {
 	return info.End
 }
 
-// Forward appends what frontends bring to segments that this broker serves as primary. It answers when each has its outcome, or the call ends.
+// Forward appends batches that another broker received from clients. It responds when all have an outcome or the deadline is near.
 func (v *Server) Forward(ctx context.Context, req *intrav1.ForwardRequest) (*intrav1.ForwardResponse, error) {
-	if at, ok := ctx.Deadline(); ok { // what is written must reach the caller, though another batch has no outcome
+	if at, ok := ctx.Deadline(); ok { // respond early, so that one stuck batch does not hide the other results
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithDeadline(ctx, at.Add(-wire.ReorderWait))
 		defer cancel()
@@ -155,7 +155,7 @@ func (v *Server) Forward(ctx context.Context, req *intrav1.ForwardRequest) (*int
 			out.Answers[o.i] = &intrav1.ForwardAnswer{Error: rpc.PeerError(o.err), Base: uint64(o.a.Base), End: uint64(o.a.End), AppendTime: int64(o.a.AppendTime),
 				Duplicate: o.a.Duplicate}
 		case <-ctx.Done():
-			unknown := rpc.PeerError(fmt.Errorf("no answer from a quorum within the deadline: %w", storage.ErrOutcomeUnknown))
+			unknown := rpc.PeerError(fmt.Errorf("timed out waiting for a quorum of replicas: %w", storage.ErrOutcomeUnknown))
 			for i, a := range out.Answers {
 				if a == nil {
 					out.Answers[i] = &intrav1.ForwardAnswer{Error: unknown}
@@ -179,7 +179,7 @@ func (v *Server) OpenReplica(ctx context.Context, req *intrav1.OpenReplicaReques
 	return &intrav1.OpenReplicaResponse{}, nil
 }
 
-// withSegmentID answers a request about a segment.
+// withSegmentID parses the segment id of a request and calls the handler.
 func withSegmentID[R any](req interface{ GetSegment() *intrav1.SegmentKey }, answer func(id storage.SegmentID) (*R, error)) (*R, error) {
 	id, err := rpc.ParseSegmentKey(req.GetSegment())
 	if err != nil {
@@ -192,7 +192,7 @@ func withSegmentID[R any](req interface{ GetSegment() *intrav1.SegmentKey }, ans
 	return res, nil
 }
 
-// Ask answers the first question of a pass.
+// Ask calls Service.Ask.
 func (v *Server) Ask(ctx context.Context, req *intrav1.AskRequest) (*intrav1.AskResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.AskResponse, error) {
 		serving, err := v.s.Ask(ctx, id)
@@ -200,14 +200,14 @@ func (v *Server) Ask(ctx context.Context, req *intrav1.AskRequest) (*intrav1.Ask
 	})
 }
 
-// Drain stops accepting. See Service.Drain.
+// Drain calls Service.Drain.
 func (v *Server) Drain(ctx context.Context, req *intrav1.DrainRequest) (*intrav1.DrainResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.DrainResponse, error) {
 		return &intrav1.DrainResponse{}, v.s.Drain(ctx, id)
 	})
 }
 
-// Fence fences, and votes.
+// Fence calls Service.Fence.
 func (v *Server) Fence(ctx context.Context, req *intrav1.FenceRequest) (*intrav1.FenceResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.FenceResponse, error) {
 		vote, err := v.s.Fence(ctx, id, req.GetHeader())
@@ -215,7 +215,7 @@ func (v *Server) Fence(ctx context.Context, req *intrav1.FenceRequest) (*intrav1
 	})
 }
 
-// Extend brings a fenced replica to an end.
+// Extend calls Service.Extend.
 func (v *Server) Extend(ctx context.Context, req *intrav1.ExtendRequest) (*intrav1.ExtendResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.ExtendResponse, error) {
 		end, digest, err := v.s.Extend(ctx, id, storage.BrokerID(req.GetHolder()), storage.End(req.GetEnd()))
@@ -223,21 +223,21 @@ func (v *Server) Extend(ctx context.Context, req *intrav1.ExtendRequest) (*intra
 	})
 }
 
-// Seal completes a replica as recorded.
+// Seal calls Service.Seal.
 func (v *Server) Seal(ctx context.Context, req *intrav1.SealRequest) (*intrav1.SealResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.SealResponse, error) {
 		return &intrav1.SealResponse{}, v.s.Seal(ctx, id, storage.End(req.GetEnd()), storage.Digest(req.GetDigest()))
 	})
 }
 
-// Drop removes a replica that a recorded fact condemns.
+// Drop calls Service.Drop.
 func (v *Server) Drop(ctx context.Context, req *intrav1.DropRequest) (*intrav1.DropResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.DropResponse, error) {
 		return &intrav1.DropResponse{}, v.s.Drop(ctx, id)
 	})
 }
 
-// Read returns batches of this broker's copy.
+// Read returns batches from the local replica.
 func (v *Server) Read(ctx context.Context, req *intrav1.ReadRequest) (*intrav1.ReadResponse, error) {
 	id, err := rpc.ParseSegmentKey(req.GetSegment())
 	if err != nil {
@@ -253,7 +253,7 @@ func (v *Server) Read(ctx context.Context, req *intrav1.ReadRequest) (*intrav1.R
 	} else {
 		batches, err = v.s.deps.Store.Read(id, storage.Offset(req.GetFrom()), limit, most, nil)
 	}
-	if err == nil && len(batches) == 0 && req.GetFenced() { // a pass: what is durable is written in a moment
+	if err == nil && len(batches) == 0 && req.GetFenced() { // during a seal, wait for journaled data to reach the file
 		batches, err = v.s.readWritten(ctx, id, storage.Offset(req.GetFrom()), limit, most)
 	}
 	if err != nil {
@@ -266,7 +266,7 @@ func (v *Server) Read(ctx context.Context, req *intrav1.ReadRequest) (*intrav1.R
 	return out, nil
 }
 
-// Tail waits for more.
+// Tail long-polls for the committed end of a segment.
 func (v *Server) Tail(ctx context.Context, req *intrav1.TailRequest) (*intrav1.TailResponse, error) {
 	id, err := rpc.ParseSegmentKey(req.GetSegment())
 	if err != nil {
@@ -301,7 +301,7 @@ func (v *Server) Tail(ctx context.Context, req *intrav1.TailRequest) (*intrav1.T
 	}
 }
 
-// OffsetAt finds a time in this broker's copy.
+// OffsetAt calls Service.OffsetAt.
 func (v *Server) OffsetAt(_ context.Context, req *intrav1.OffsetAtRequest) (*intrav1.OffsetAtResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.OffsetAtResponse, error) {
 		at, err := v.s.OffsetAt(id, storage.Time(req.GetTime()))
@@ -309,7 +309,7 @@ func (v *Server) OffsetAt(_ context.Context, req *intrav1.OffsetAtRequest) (*int
 	})
 }
 
-// Copy says what this broker holds of a segment.
+// Copy returns the state of the local replica.
 func (v *Server) Copy(_ context.Context, req *intrav1.CopyRequest) (*intrav1.CopyResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.CopyResponse, error) {
 		info, err := v.s.deps.Store.Info(id)
@@ -320,7 +320,7 @@ func (v *Server) Copy(_ context.Context, req *intrav1.CopyRequest) (*intrav1.Cop
 	})
 }
 
-// ReadRaw returns bytes of a sealed copy.
+// ReadRaw returns unverified bytes of a sealed replica.
 func (v *Server) ReadRaw(_ context.Context, req *intrav1.ReadRawRequest) (*intrav1.ReadRawResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.ReadRawResponse, error) {
 		data, total, err := v.s.deps.Store.ReadRaw(id, req.GetPosition(), int(min(req.GetMaxBytes(), storage.MaxBatchBytes)))
@@ -328,7 +328,7 @@ func (v *Server) ReadRaw(_ context.Context, req *intrav1.ReadRawRequest) (*intra
 	})
 }
 
-// Prefix reads this broker's copy as far as it verifies.
+// Prefix calls Service.Prefix.
 func (v *Server) Prefix(ctx context.Context, req *intrav1.PrefixRequest) (*intrav1.PrefixResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.PrefixResponse, error) {
 		p, err := v.s.Prefix(ctx, id, storage.End(req.GetLimit()))
@@ -336,7 +336,7 @@ func (v *Server) Prefix(ctx context.Context, req *intrav1.PrefixRequest) (*intra
 	})
 }
 
-// SeeObject answers whether this broker sees an object.
+// SeeObject reports whether this broker can find an object in its bucket.
 func (v *Server) SeeObject(ctx context.Context, req *intrav1.SeeObjectRequest) (*intrav1.SeeObjectResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.SeeObjectResponse, error) {
 		seen, err := v.seeObject(ctx, id, req.GetAttempt(), req.GetReplace())
@@ -344,7 +344,7 @@ func (v *Server) SeeObject(ctx context.Context, req *intrav1.SeeObjectRequest) (
 	})
 }
 
-// ClearFailed has this broker recover its folder anew.
+// ClearFailed calls Service.ClearFailed.
 func (v *Server) ClearFailed(ctx context.Context, _ *intrav1.ClearFailedRequest) (*intrav1.ClearFailedResponse, error) {
 	if err := v.s.ClearFailed(ctx); err != nil {
 		return nil, err

@@ -16,10 +16,10 @@ import (
 )
 
 const (
-	shipBytes        = 4 << 20 // of one call, unless a single batch is larger
-	maxShipsInFlight = 2       // calls to one follower that are under way at once
+	shipBytes        = 4 << 20 // per request, unless a single batch is larger
+	maxShipsInFlight = 2       // concurrent requests per follower
 	shipTimeout      = 3 * time.Second
-	// A follower that could not be reached, or was busy, is tried again after a pause that doubles from the first to the longest.
+	// Backoff for a follower that is unreachable or busy.
 	firstPause   = 20 * time.Millisecond
 	longestPause = time.Second
 )
@@ -30,23 +30,23 @@ type feed struct {
 	to *shipper
 	*replication.Follower
 
-	queued     bool // in the shipper's line; guarded by the shipper's mu
-	catchingUp bool // a catch-up runs; guarded by the primary's mu
+	queued     bool // guarded by the shipper's mu
+	catchingUp bool // guarded by the primary's mu
 }
 
-// shipper sends what the segments served here have for one other broker: natural batching, in order, a few calls at a time.
+// shipper replicates all segments served here to one other broker. It combines pending batches into requests and pipelines them in order.
 type shipper struct {
 	s  *Service
 	to storage.BrokerID
 
-	collect sync.Mutex // held while one call is put together, so that calls are numbered in the order of what they hold. No I/O under it
+	collect sync.Mutex // keeps request numbers in data order; never held during I/O
 	number  uint64
 
 	mu         sync.Mutex
-	queue      []*feed // with something to ship
+	queue      []*feed // feeds with pending batches
 	paused     []*feed
 	inFlight   int
-	pause      time.Duration // next pause; 0: none is due
+	pause      time.Duration // last backoff delay; 0 after a success
 	backingOff bool
 }
 
@@ -61,7 +61,7 @@ func (s *Service) shipperTo(b storage.BrokerID) *shipper {
 	return sh
 }
 
-// enqueueIfPending puts the feed in line if there is something to ship. Called with the primary's mu held.
+// enqueueIfPending queues the feed if it has batches to send. The caller must hold the primary's mu.
 func (f *feed) enqueueIfPending() {
 	if f.p.fenced || f.catchingUp {
 		return
@@ -82,20 +82,20 @@ func (f *feed) enqueueIfPending() {
 	}
 }
 
-// part is what one call carries of one segment.
+// part is one segment's share of a request.
 type part struct {
 	f    *feed
 	call replication.Call
 	req  *intrav1.SegmentAppend
 }
 
-// sendLoop sends what waits until nothing does.
+// sendLoop sends requests until the queue is empty.
 func (sh *shipper) sendLoop(ctx context.Context) {
 	for {
 		parts, number := sh.collectRequest()
 		if len(parts) == 0 {
 			sh.mu.Lock()
-			if len(sh.queue) > 0 { // came since
+			if len(sh.queue) > 0 { // queued in the meantime
 				sh.mu.Unlock()
 				continue
 			}
@@ -107,7 +107,7 @@ func (sh *shipper) sendLoop(ctx context.Context) {
 	}
 }
 
-// collectRequest takes what is in line, up to the size of a call.
+// collectRequest takes up to shipBytes from the queued feeds and numbers the request.
 func (sh *shipper) collectRequest() (parts []part, number uint64) {
 	sh.collect.Lock()
 	defer sh.collect.Unlock()
@@ -134,7 +134,7 @@ func (sh *shipper) collectRequest() (parts []part, number uint64) {
 	return parts, sh.number
 }
 
-// takeBatches takes the feed's next batches from memory; if they are there no more, it begins a catch-up from the log.
+// takeBatches returns the feed's next batches from memory. If they are no longer buffered, it starts a catch-up from the log.
 func (f *feed) takeBatches(room int) (_ part, size int, ok bool) {
 	p := f.p
 	p.mu.Lock()
@@ -160,7 +160,7 @@ func (f *feed) takeBatches(room int) (_ part, size int, ok bool) {
 	return out, size, true
 }
 
-// sendRequest carries one call out and tells every machine what came of it.
+// sendRequest sends one request and passes each result to its feed.
 func (sh *shipper) sendRequest(ctx context.Context, number uint64, parts []part) {
 	req := &intrav1.ShipRequest{From: uint64(sh.s.cfg.Self), Boot: uint64(sh.s.cfg.Boot), Number: number}
 	for i := range parts {
@@ -180,7 +180,7 @@ func (sh *shipper) sendRequest(ctx context.Context, number uint64, parts []part)
 	sh.resumeAfterBackoff(paused)
 }
 
-// callFollower asks the broker. An error means that there is no answer, not that nothing was done.
+// callFollower calls Ship. After an error, the follower may still have appended the batches.
 func (sh *shipper) callFollower(ctx context.Context, req *intrav1.ShipRequest) ([]*intrav1.SegmentAnswer, error) {
 	client, err := sh.s.deps.Peers.Client(sh.to)
 	if err != nil {
@@ -195,7 +195,7 @@ func (sh *shipper) callFollower(ctx context.Context, req *intrav1.ShipRequest) (
 	return res.GetAnswers(), err
 }
 
-// handleResponse tells the machines the answer to a call; nil: there was none.
+// handleResponse applies a follower's response to the state machines. a is nil if the call failed.
 func (f *feed) handleResponse(c replication.Call, a *intrav1.SegmentAnswer) replication.Verdict {
 	p := f.p
 	p.mu.Lock()
@@ -222,14 +222,14 @@ func (f *feed) handleResponse(c replication.Call, a *intrav1.SegmentAnswer) repl
 	return verdict
 }
 
-// resetBackoff says that the broker answers.
+// resetBackoff is called after a successful response.
 func (sh *shipper) resetBackoff() {
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
 	sh.pause = 0
 }
 
-// resumeAfterBackoff resumes paused feeds after a pause that doubles while the broker does not answer.
+// resumeAfterBackoff resumes paused feeds after the next backoff delay.
 func (sh *shipper) resumeAfterBackoff(feeds []*feed) {
 	if len(feeds) == 0 {
 		return
@@ -264,8 +264,7 @@ func (sh *shipper) resumeAfterBackoff(feeds []*feed) {
 	})
 }
 
-// catchUp ships from the log until the follower is back at what memory holds, has to wait, or is gone. One call at a time, and beside the calls
-// of the live path: a follower that is behind costs the others nothing.
+// catchUp replicates from the log until the follower reaches the buffered batches, pauses or fails. It sends one request at a time outside the live path, so a lagging follower does not delay the others.
 func (f *feed) catchUp(ctx context.Context) {
 	p := f.p
 	for ctx.Err() == nil {
@@ -295,10 +294,10 @@ func (f *feed) catchUp(ctx context.Context) {
 	}
 }
 
-// awaitLog waits for what is queued and not in the file yet, or a little; after an error, for a while.
+// awaitLog waits briefly for queued data to reach the file, or longer after a read error.
 func (f *feed) awaitLog(ctx context.Context, err error) {
 	if err != nil {
-		f.p.s.deps.Logger.WarnContext(ctx, "follower cannot be brought up from the log", "segment", f.p.id.String(), "follower", f.to.to.String(), "error", err)
+		f.p.s.deps.Logger.WarnContext(ctx, "failed to read the log for a lagging follower", "segment", f.p.id.String(), "follower", f.to.to.String(), "error", err)
 		_ = pause.For(ctx, longestPause)
 		return
 	}

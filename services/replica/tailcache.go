@@ -11,10 +11,10 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// maxTailCacheBytes bounds what a primary keeps of a segment in memory for readers at its tail.
+// maxTailCacheBytes limits the tail cache of one segment.
 const maxTailCacheBytes = 4 << 20
 
-// tailCache are the newest batches of a segment, which its file may not have yet: a reader gets them as soon as they are committed, however busy the disk is.
+// tailCache holds the newest batches of a segment, which may not be in its file yet. Consumers can read them as soon as they commit, however busy the disk is.
 type tailCache struct {
 	batches []shipped
 	bytes   int64
@@ -27,7 +27,7 @@ func (f *tailCache) add(b shipped) {
 	}
 }
 
-// dropOldest forgets the oldest n.
+// dropOldest evicts the n oldest batches.
 func (f *tailCache) dropOldest(n int) {
 	for i := range f.batches[:n] {
 		f.bytes -= int64(len(f.batches[i].data))
@@ -38,12 +38,12 @@ func (f *tailCache) dropOldest(n int) {
 	}
 }
 
-// dropWritten forgets what the file has.
+// dropWritten evicts the batches up to end, which are in the file.
 func (f *tailCache) dropWritten(end storage.End) {
 	f.dropOldest(sort.Search(len(f.batches), func(i int) bool { return f.batches[i].end > end }))
 }
 
-// read returns batches from an offset on that end at or below limit; none: the file has them, or nobody yet. One comes whatever its size.
+// read returns the cached batches between from and limit, or nil on a miss. The first batch may exceed maxBytes.
 func (f *tailCache) read(from storage.Offset, limit storage.End, maxBytes int) (out []reader.Batch) {
 	if len(f.batches) == 0 || from < f.batches[0].base {
 		return nil
@@ -55,7 +55,7 @@ func (f *tailCache) read(from storage.Offset, limit storage.End, maxBytes int) (
 		}
 		h, err := batch.ParseHeader(b.data)
 		if err != nil {
-			break // the file tells what is wrong with it
+			break // the read from the file will report the error
 		}
 		out = append(out, reader.Batch{Header: h, Data: b.data})
 	}
@@ -80,19 +80,19 @@ func (s *Service) ReadCommitted(id storage.SegmentID, from storage.Offset, limit
 		}
 	}
 	got, err := s.readServed(id, from, limit, maxBytes, alloc)
-	if errors.Is(err, storage.ErrBeyondEnd) { // a reader that had its last batches from memory is ahead of the file
+	if errors.Is(err, storage.ErrBeyondEnd) { // a consumer that read from the cache is ahead of the file
 		err = nil
 	}
 	return got, committed, err
 }
 
-// readServed reads the own copy of a segment that is served here.
+// readServed reads the file of a segment that is served here.
 func (s *Service) readServed(id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, error) {
 	got, err := s.deps.Store.Read(id, from, limit, maxBytes, alloc)
 	return got, s.handleReadError(id, err)
 }
 
-// handleReadError judges an error of reading the own copy of a segment that is served here. If that cannot be read, the others can: a pass lets them, and is waited for.
+// handleReadError requests a seal if the primary cannot read its own replica, so that the other replicas become readable. The error is then retriable.
 func (s *Service) handleReadError(id storage.SegmentID, err error) error {
 	if err == nil {
 		return nil
@@ -103,10 +103,10 @@ func (s *Service) handleReadError(id storage.SegmentID, err error) error {
 		}
 	}
 	s.deps.RequestSeal(id, replication.ReasonFailed)
-	return fmt.Errorf("the primary cannot read its copy: %w: %s", storage.ErrUnavailable, err.Error())
+	return fmt.Errorf("the primary cannot read its replica: %w: %s", storage.ErrUnavailable, err.Error())
 }
 
-// trimTailCache lets go of what the segment's file has. Called with mu held.
+// trimTailCache evicts the batches that have reached the file. The caller must hold mu.
 func (p *primary) trimTailCache() {
 	if len(p.tailCache.batches) == 0 {
 		return

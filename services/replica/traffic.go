@@ -5,12 +5,12 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// Traffic is what came into a range in a while, for the lower and the upper half of its slice.
+// Traffic is the volume written to a range in some period, for the lower and upper half of its slice.
 type Traffic struct {
 	Bytes, Records [2]uint64
 }
 
-// Plus is the sum of two.
+// Plus returns the sum of t and o.
 func (t Traffic) Plus(o Traffic) Traffic {
 	for half := range t.Bytes {
 		t.Bytes[half] += o.Bytes[half]
@@ -19,14 +19,13 @@ func (t Traffic) Plus(o Traffic) Traffic {
 	return t
 }
 
-// meter counts what a primary takes. The header of a batch says between which positions its records lie. Where that is in both halves only the records could tell how
-// much belongs to each: of the ranges that somebody wants to know that of, one such batch at a time is kept, and stands for the others.
+// meter counts a primary's traffic per half from the batch headers. A batch that spans both halves would have to be decoded, so for a busy range one such batch per period is kept as a sample for all.
 type meter struct {
 	upper  storage.Position // where the upper half begins
 	halves Traffic
-	both   Traffic // the first of its numbers: of batches with records in both halves
+	both   Traffic // index 0 counts the batches that span both halves
 	wanted bool
-	sample []byte // such a batch, which nobody changes any more
+	sample []byte // one of those batches; immutable
 }
 
 func newMeter(s storage.Slice) meter { return meter{upper: s.First() + (s.Last()-s.First())/2 + 1} }
@@ -46,14 +45,14 @@ func (m *meter) countBatch(h *batch.Header, b []byte) {
 	to.Records[half] += uint64(h.Records)
 }
 
-// takeCounts gives what was counted since the last call, and begins anew. wanted: the next reader will want to know about both halves.
+// takeCounts returns and resets the counters. wanted requests a sample in the next period.
 func (m *meter) takeCounts(wanted bool) meter {
 	out := *m
 	*m = meter{upper: m.upper, wanted: wanted}
 	return out
 }
 
-// estimateTraffic shares out what came for both halves, by the example; without one, evenly.
+// estimateTraffic divides the spanning batches between the halves according to the sample, or evenly without one.
 func (m *meter) estimateTraffic() Traffic {
 	if m.both.Records[0] == 0 {
 		return m.halves
@@ -71,7 +70,7 @@ func (m *meter) estimateTraffic() Traffic {
 			if at >= m.upper {
 				half = 1
 			}
-			of.Bytes[half] += uint64(r.Bytes()) + 1 // a record takes room, however little it says
+			of.Bytes[half] += uint64(r.Bytes()) + 1 // an empty record also takes space
 			of.Records[half]++
 		}
 	}
@@ -82,8 +81,7 @@ func (m *meter) estimateTraffic() Traffic {
 	return m.halves.Plus(Traffic{Bytes: share(m.both.Bytes[0], of.Bytes), Records: share(m.both.Records[0], of.Records)})
 }
 
-// Traffic is what came since the last call into the ranges that are served here; those that got nothing are left out. Of busy ones the next call tells the halves apart,
-// whatever their batches are like. The caller gives busy away.
+// Traffic returns the traffic since the last call for each range served here, omitting idle ranges. The ranges in busy are sampled in the next period. It takes ownership of busy.
 func (s *Service) Traffic(busy map[storage.RangeID]bool) map[storage.RangeID]Traffic {
 	s.mu.Lock()
 	out := s.pastTraffic
@@ -104,7 +102,7 @@ func (p *primary) takeTraffic(wanted bool) Traffic {
 	return m.estimateTraffic()
 }
 
-// saveTraffic keeps what came into a segment that is not served any more for the next call of Traffic.
+// saveTraffic keeps the counts of a segment that is no longer served for the next call of Traffic.
 func (s *Service) saveTraffic(p *primary) {
 	t := p.takeTraffic(false)
 	s.mu.Lock()

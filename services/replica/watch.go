@@ -5,7 +5,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Watch tells c when more of a segment may be readable: more is committed, or written, or its state has changed. A segment may be watched that this broker has yet to open.
+// Watch signals c when a segment commits or writes more data or changes state. The segment need not be open yet.
 func (s *Service) Watch(id storage.SegmentID, c chan<- struct{}) (cancel func()) {
 	stop := s.deps.Store.Watch(id, c)
 	p := s.findPrimary(id)
@@ -36,7 +36,7 @@ func (s *Service) Watch(id storage.SegmentID, c chan<- struct{}) (cancel func())
 	}
 }
 
-// watchForOpen notes that c waits for this broker to open a segment, unless it has by now.
+// watchForOpen registers c for the opening of a segment. If it is already open, it returns the primary instead.
 func (s *Service) watchForOpen(id storage.SegmentID, c chan<- struct{}) *primary {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -50,7 +50,7 @@ func (s *Service) watchForOpen(id storage.SegmentID, c chan<- struct{}) *primary
 	return nil
 }
 
-// notifyOpened tells who waits for a segment. Called with mu held.
+// notifyOpened wakes the watchers of a newly opened segment. The caller must hold mu.
 func (s *Service) notifyOpened(id storage.SegmentID) {
 	for c := range s.expected[id] {
 		tasks.Notify(c)

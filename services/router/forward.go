@@ -19,49 +19,48 @@ import (
 )
 
 const (
-	// forwardBytes is how much one request to a primary carries, unless a single batch is larger.
+	// forwardBytes limits one request to a primary, unless a single batch is larger.
 	forwardBytes = 4 << 20
-	// MaxForwardsInFlight is how many requests to one primary are on their way at once. They end when a quorum has what they brought.
+	// MaxForwardsInFlight limits the concurrent requests to one primary. A request completes when its batches are committed.
 	MaxForwardsInFlight = 8
-	// maxQueuedBytes bounds the bytes that wait for one primary or are on their way there, maxIsolatedBytes those of one segment that has a line of its own.
+	// maxQueuedBytes limits the queued and in-flight bytes per primary, and maxIsolatedBytes those per isolated segment.
 	maxQueuedBytes, maxIsolatedBytes = 64 << 20, 16 << 20
-	// isolateAfter is how long a request may take before others go in its place, and what comes for its segments goes apart: one of them may have no quorum.
+	// isolateAfter is how long a request may take before it loses its slot and its segments are isolated, because one of them may lack a quorum.
 	isolateAfter = 500 * time.Millisecond
-	// minIsolationTime is how long a segment has a line of its own at least, with maxIsolatedInFlight requests at once. There are maxIsolated of these lines.
+	// An isolated segment keeps its own forwarder for at least minIsolationTime, with up to maxIsolatedInFlight concurrent requests. At most maxIsolated segments are isolated.
 	minIsolationTime    = 10 * time.Second
 	maxIsolatedInFlight = 2
 	maxIsolated         = 64
 )
 
-// forwarderKey names a forwarder: the one to a broker, or that of a single segment there.
+// forwarderKey identifies the shared forwarder of a broker, or that of one isolated segment.
 type forwarderKey struct {
 	to       storage.BrokerID
 	isolated storage.SegmentID
 }
 
-// forwardedBatch is a batch on its way to the primary of its segment.
+// forwardedBatch is a batch that is queued or in flight to a remote primary.
 type forwardedBatch struct {
 	id   storage.SegmentID
 	data []byte
 	done func(wire.Appended, error)
 }
 
-// forwarder sends a frontend's batches to one primary: what waits goes out together, in order, a few requests at a time.
+// forwarder sends batches to one remote primary, in order. It combines queued batches into requests and pipelines them.
 type forwarder struct {
 	router   *Router
 	to       storage.BrokerID
-	isolated bool      // of one segment
-	until    time.Time // it is kept; guarded by the service's mu
+	isolated bool      // serves a single segment
+	until    time.Time // earliest removal; guarded by the router's mu
 
 	mu       sync.Mutex
 	queue    []forwardedBatch
-	bytes    int64 // queued and on their way
+	bytes    int64 // queued and in flight
 	inFlight int
 	number   uint64
 }
 
-// forwardBatch hands a batch to the primary on another broker. The rules of Append hold; done is called on another goroutine, also when the batch
-// was refused there: then the error is of those that Append returns.
+// forwardBatch queues a batch for a remote primary. done runs on another goroutine, and also receives the errors that the remote Append returns.
 func (r *Router) forwardBatch(to storage.BrokerID, id storage.SegmentID, b []byte, done func(wire.Appended, error)) error {
 	r.mu.Lock()
 	f := r.forwarders[forwarderKey{to, id}]
@@ -84,7 +83,7 @@ func (f *forwarder) enqueueBatch(b forwardedBatch) error {
 		bound, flights = maxIsolatedBytes, maxIsolatedInFlight
 	}
 	if f.bytes > 0 && f.bytes+int64(len(b.data)) > bound {
-		return fmt.Errorf("%d bytes wait for broker %s: %w", f.bytes, f.to, storage.ErrOverloaded)
+		return fmt.Errorf("%d bytes are queued for broker %s: %w", f.bytes, f.to, storage.ErrOverloaded)
 	}
 	if f.inFlight < flights {
 		if !f.router.work.Start(f.sendLoop) {
@@ -97,7 +96,7 @@ func (f *forwarder) enqueueBatch(b forwardedBatch) error {
 	return nil
 }
 
-// sendLoop sends what waits until nothing does, or another has its place.
+// sendLoop sends queued batches until the queue is empty or the loop has lost its slot.
 func (f *forwarder) sendLoop(ctx context.Context) {
 	for {
 		f.mu.Lock()
@@ -112,7 +111,7 @@ func (f *forwarder) sendLoop(ctx context.Context) {
 		f.mu.Unlock()
 		inTime := true
 		if f.isolated {
-			f.sendRequest(ctx, 0, taken) // numbers are of the line that all share
+			f.sendRequest(ctx, 0, taken) // only the shared forwarder numbers its requests
 		} else {
 			late := time.AfterFunc(isolateAfter, func() { f.bypassSlowRequest(taken) })
 			f.sendRequest(ctx, number, taken)
@@ -131,7 +130,7 @@ func (f *forwarder) sendLoop(ctx context.Context) {
 	}
 }
 
-// bypassSlowRequest gives the place of a request that has no answer yet to another one. What waits for its segments, and what comes, goes in lines of their own from now on.
+// bypassSlowRequest frees the slot of an overdue request, and moves the queued batches of its segments to isolated forwarders.
 func (f *forwarder) bypassSlowRequest(late []forwardedBatch) {
 	apart := f.router.isolateSegments(f.to, late)
 	f.mu.Lock()
@@ -156,7 +155,7 @@ func (f *forwarder) bypassSlowRequest(late []forwardedBatch) {
 	}
 }
 
-// isolateSegments gives the segments of a late request lines of their own, as long as there are some.
+// isolateSegments gives each segment of an overdue request its own forwarder, up to maxIsolated.
 func (r *Router) isolateSegments(to storage.BrokerID, late []forwardedBatch) map[storage.SegmentID]*forwarder {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -181,7 +180,7 @@ func (r *Router) isolateSegments(to storage.BrokerID, late []forwardedBatch) map
 	return out
 }
 
-// pruneForwarders ends the lines of single segments that have had their time and nothing to do.
+// pruneForwarders removes isolated forwarders that are idle and have expired.
 func (r *Router) pruneForwarders(now time.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -219,7 +218,7 @@ func (f *forwarder) sendRequest(ctx context.Context, number uint64, batches []fo
 		res, err = intrav1connect.NewReplicaServiceClient(client).Forward(ctx, req)
 	}
 	if err == nil && len(res.GetAnswers()) != len(batches) {
-		err = fmt.Errorf("%d answers to %d batches", len(res.GetAnswers()), len(batches))
+		err = fmt.Errorf("got %d results for %d batches", len(res.GetAnswers()), len(batches))
 	}
 	if err != nil {
 		told := f.classifySendError(ctx, err)
@@ -236,7 +235,7 @@ func (f *forwarder) sendRequest(ctx context.Context, number uint64, batches []fo
 	}
 }
 
-// classifySendError says what a failed request means for what it carried: never sent, nothing was appended; else nobody knows.
+// classifySendError returns storage.ErrStaleRoute if a failed request never reached the primary, and storage.ErrOutcomeUnknown otherwise.
 func (f *forwarder) classifySendError(ctx context.Context, err error) error {
 	var dial *net.OpError
 	var ce *connect.Error

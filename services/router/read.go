@@ -17,9 +17,7 @@ import (
 	"github.com/malachilog/malachi/tiering/coldread"
 )
 
-// Read returns committed batches of a segment and the end below which it was read: what is committed of an open one, else the recorded end,
-// less what was given up. An open
-// segment is read at its primary, a closed one from any copy that has what is asked for, else from its object.
+// Read returns committed batches of a segment, and its readable end: the committed end if it is open, and otherwise the sealed end minus any lost tail. An open segment is read at its primary. A sealed one is read from any replica, or else from its object.
 func (r *Router) Read(ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, storage.End, error) {
 	if seg.State == metadata.SegmentOpen {
 		return r.readOpen(ctx, seg, from, maxBytes, alloc)
@@ -29,7 +27,7 @@ func (r *Router) Read(ctx context.Context, seg *metadata.Segment, from storage.O
 	for _, b := range r.orderReplicas(seg) {
 		got, err := r.readReplica(ctx, b, seg, from, limit, maxBytes, alloc)
 		if err == nil && len(got) == 0 {
-			err = fmt.Errorf("copy on broker %s is short: %w", b, storage.ErrUnavailable)
+			err = fmt.Errorf("the replica on broker %s is incomplete: %w", b, storage.ErrUnavailable)
 		}
 		if err == nil {
 			return got, limit, nil
@@ -48,21 +46,20 @@ func (r *Router) Read(ctx context.Context, seg *metadata.Segment, from storage.O
 	return nil, 0, joinReadErrors(errs)
 }
 
-// joinReadErrors is why no copy could be read. A copy that could not be reached is no proof that the data is damaged or gone; that the bucket has no such
-// object is (coldread.ErrGone), if the record still names it.
+// joinReadErrors combines the errors of all sources. The result is retriable unless every source is corrupt or definitely missing (coldread.ErrGone): an unreachable replica does not prove data loss.
 func joinReadErrors(errs []error) error {
 	if len(errs) == 0 {
-		return fmt.Errorf("no copy and no object is on record: %w", storage.ErrUnavailable)
+		return fmt.Errorf("the metadata lists no replica and no object: %w", storage.ErrUnavailable)
 	}
 	for _, err := range errs {
 		if !errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, storage.ErrDamaged) && !errors.Is(err, coldread.ErrGone) {
-			return fmt.Errorf("no copy can be read now: %w: %w", storage.ErrUnavailable, errors.Join(errs...))
+			return fmt.Errorf("no replica is readable: %w: %w", storage.ErrUnavailable, errors.Join(errs...))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// orderReplicas is the set of a segment with this broker first, and those last that seem to be away.
+// orderReplicas returns the replicas of a segment with this broker first and impaired brokers last.
 func (r *Router) orderReplicas(seg *metadata.Segment) []storage.BrokerID {
 	far := func(b storage.BrokerID) int {
 		switch {
@@ -76,7 +73,7 @@ func (r *Router) orderReplicas(seg *metadata.Segment) []storage.BrokerID {
 	return slices.SortedStableFunc(slices.Values(seg.Replicas), func(a, b storage.BrokerID) int { return cmp.Compare(far(a), far(b)) })
 }
 
-// chooseTimeout bounds one call to another broker for a reader. One that seems to be away may be there all the same, and mostly is not.
+// chooseTimeout returns the timeout of a remote read. An impaired broker gets less, because it will probably not respond.
 func (r *Router) chooseTimeout(b storage.BrokerID) time.Duration {
 	if r.deps.Impaired(b) {
 		return wire.ReadTimeout / 5
@@ -111,7 +108,7 @@ func (r *Router) readOpen(ctx context.Context, seg *metadata.Segment, from stora
 	if seg.Primary() == r.cfg.Self {
 		got, committed, err := r.deps.Local.ReadCommitted(seg.ID, from, storage.EndBefore(storage.MaxOffset), maxBytes, alloc)
 		if errors.Is(err, storage.ErrUnknownSegment) {
-			return nil, storage.EndBefore(seg.Base), nil // recorded and not opened yet
+			return nil, storage.EndBefore(seg.Base), nil // in the metadata, but not opened yet
 		}
 		r.reportPrimaryFailure(seg.ID, err)
 		return got, committed, err
@@ -122,7 +119,7 @@ func (r *Router) readOpen(ctx context.Context, seg *metadata.Segment, from stora
 	r.reportPrimaryFailure(seg.ID, err)
 	switch {
 	case errors.Is(err, storage.ErrUnknownSegment):
-		return nil, storage.EndBefore(seg.Base), nil // recorded and not opened yet
+		return nil, storage.EndBefore(seg.Base), nil // in the metadata, but not opened yet
 	case errors.Is(err, storage.ErrBeyondEnd):
 		committed, cerr := r.Committed(ctx, seg)
 		return nil, committed, cerr
@@ -130,8 +127,7 @@ func (r *Router) readOpen(ctx context.Context, seg *metadata.Segment, from stora
 	return got, committed, err
 }
 
-// readLocalEnd is the committed end of a segment whose primary is this broker. One that this broker has no replica of was recorded a moment ago
-// and not opened yet: nothing can have been acknowledged in it.
+// readLocalEnd returns the committed end of a segment whose primary is this broker. A segment that is not opened yet is empty, because nothing can have been acknowledged in it.
 func (r *Router) readLocalEnd(seg *metadata.Segment) (storage.End, error) {
 	end, err := r.deps.Local.Committed(seg.ID)
 	if errors.Is(err, storage.ErrUnknownSegment) {
@@ -141,12 +137,12 @@ func (r *Router) readLocalEnd(seg *metadata.Segment) (storage.End, error) {
 	return end, err
 }
 
-// Committed is what is committed of an open segment, asked at its primary.
+// Committed asks the primary of an open segment for its committed end.
 func (r *Router) Committed(ctx context.Context, seg *metadata.Segment) (storage.End, error) {
 	return r.readCommittedEnd(ctx, seg, false)
 }
 
-// Latest is Committed, behind a quorum contact that began after this call (INV-C13): what was acknowledged before it lies below.
+// Latest is like Committed, but the primary first contacts a quorum. The result covers every write acknowledged before the call (INV-C13).
 func (r *Router) Latest(ctx context.Context, seg *metadata.Segment) (storage.End, error) {
 	return r.readCommittedEnd(ctx, seg, true)
 }
@@ -155,7 +151,7 @@ func (r *Router) readCommittedEnd(ctx context.Context, seg *metadata.Segment, co
 	if seg.Primary() == r.cfg.Self {
 		if contact {
 			if err := r.deps.Local.Contact(ctx, seg.ID); err != nil {
-				r.reportPrimaryFailure(seg.ID, err) // followers may be gone: the others are to go on without them
+				r.reportPrimaryFailure(seg.ID, err) // followers may be down; a new segment can exclude them
 				return r.treatUnopenedAsEmpty(seg, err)
 			}
 		}
@@ -175,7 +171,7 @@ func (r *Router) readCommittedEnd(ctx context.Context, seg *metadata.Segment, co
 	return end, nil
 }
 
-// treatUnopenedAsEmpty answers for a segment that its primary does not know yet.
+// treatUnopenedAsEmpty maps storage.ErrUnknownSegment from a primary to the end of an empty segment.
 func (r *Router) treatUnopenedAsEmpty(seg *metadata.Segment, err error) (storage.End, error) {
 	if errors.Is(err, storage.ErrUnknownSegment) {
 		return storage.EndBefore(seg.Base), nil
@@ -183,7 +179,7 @@ func (r *Router) treatUnopenedAsEmpty(seg *metadata.Segment, err error) (storage
 	return 0, err
 }
 
-// OffsetAt is the first offset of a segment appended at or after a time.
+// OffsetAt returns the first offset of a segment that was appended at or after a time.
 func (r *Router) OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error) {
 	from := r.orderReplicas(seg)
 	if seg.State == metadata.SegmentOpen {
@@ -223,7 +219,7 @@ func (r *Router) offsetAt(ctx context.Context, b storage.BrokerID, id storage.Se
 	return there.OffsetAt(ctx, id, at)
 }
 
-// Watch tells c when more of an open segment may be readable beyond an end, until the returned function is called.
+// Watch signals c whenever an open segment may have readable data after beyond, until cancel is called.
 func (r *Router) Watch(seg *metadata.Segment, beyond storage.End, c chan<- struct{}) (cancel func()) {
 	if seg.Primary() == r.cfg.Self {
 		return r.deps.Local.Watch(seg.ID, c)
@@ -231,13 +227,12 @@ func (r *Router) Watch(seg *metadata.Segment, beyond storage.End, c chan<- struc
 	return r.tails.watchSegment(seg, beyond, c)
 }
 
-// Grown reports whether an open segment that somebody watches may have something at an offset: who has looked before needs no call to find out. False is
-// what its primary has said a moment ago, and no answer to a question that comes after that.
+// Grown reports, without a remote call, whether a watched open segment may hold an offset. False reflects the primary's last response, so it must not answer a request that arrived after that.
 func (r *Router) Grown(seg *metadata.Segment, at storage.Offset) bool {
 	return seg.Primary() == r.cfg.Self || r.tails.mayHaveOffset(seg.ID, at)
 }
 
-// pollPrimary asks the primary of an open segment for its end.
+// pollPrimary long-polls the primary of an open segment for its committed end.
 func (r *Router) pollPrimary(ctx context.Context, seg *metadata.Segment, beyond storage.End, wait time.Duration) (storage.End, error) {
 	there, err := wire.NewRemote(r.deps.Peers, seg.Primary())
 	if err != nil {

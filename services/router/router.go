@@ -45,7 +45,7 @@ type Store interface {
 	Read(id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, error)
 }
 
-// Cold reads sealed segments from their objects. storage.ErrUnavailable: there is none.
+// Cold reads sealed segments from object storage. It returns storage.ErrUnavailable if there is no object.
 type Cold interface {
 	Read(ctx context.Context, seg *metadata.Segment, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, error)
 	OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error)
@@ -96,7 +96,7 @@ func (r *Router) Run(ctx context.Context) {
 	}
 }
 
-// Append is Service.Append at the segment's primary, wherever that is. Refusals of another broker come by done.
+// Append calls replica.Service.Append on the segment's primary. Rejections by a remote primary are passed to done.
 func (r *Router) Append(seg *metadata.Segment, b []byte, done func(wire.Appended, error)) error {
 	if seg.Primary() == r.cfg.Self {
 		return r.deps.Local.Append(seg.ID, b, done)
@@ -104,8 +104,7 @@ func (r *Router) Append(seg *metadata.Segment, b []byte, done func(wire.Appended
 	return r.forwardBatch(seg.Primary(), seg.ID, b, done)
 }
 
-// reportPrimaryFailure asks for a pass over a segment that somebody could not read or write for want of its primary: it does not answer, or answers that it does not serve it,
-// as after a restart. Whether that is so is found out by the pass.
+// reportPrimaryFailure requests a seal if err shows that the primary is unreachable or no longer serves the segment, as after a restart. The seal protocol verifies that.
 func (r *Router) reportPrimaryFailure(id storage.SegmentID, err error) {
 	if errors.Is(err, storage.ErrUnavailable) || errors.Is(err, storage.ErrStaleRoute) {
 		r.deps.RequestSeal(id, replication.ReasonPrimaryGone)

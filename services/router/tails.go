@@ -14,17 +14,16 @@ import (
 )
 
 const (
-	// tailWait is how long a primary holds a question for the end of its segment if nothing comes. It can be long: the record of the topic tells of a primary that has died.
+	// tailWait is the duration of a long poll. It can be long, because a failover shows in the metadata.
 	tailWait = wire.MaxTailWait
-	// firstTailPause is how long nobody is asked after a question that failed: a segment that was recorded a moment ago is opened in the next. It grows up to tailPause.
+	// firstTailPause is the first retry delay, which grows to tailPause. It is short because a new segment is usually opened within moments.
 	firstTailPause = 5 * time.Millisecond
 	tailPause      = time.Second
 )
 
-// tails knows how far the open segments of other brokers have grown, for all readers here: one question is under way for each segment that somebody waits
-// for, however many do.
+// tails tracks the committed ends of remote open segments, with one long poll per segment for all local consumers.
 type tails struct {
-	// poll returns the committed end: at once if it lies beyond the given one, else after the wait.
+	// poll returns the committed end as soon as it is past beyond, or after wait.
 	poll  func(ctx context.Context, seg *metadata.Segment, beyond storage.End, wait time.Duration) (storage.End, error)
 	start func(func(context.Context)) bool
 
@@ -33,12 +32,12 @@ type tails struct {
 }
 
 type tail struct {
-	waiting map[chan<- struct{}]storage.End // who wants to hear of what lies beyond an end
+	waiting map[chan<- struct{}]storage.End // the end that each watcher has seen
 	end     storage.End
-	known   bool // the last question was answered, with end
+	known   bool // the last poll succeeded and returned end
 }
 
-// watchSegment tells c when there is more than beyond, or when to look for oneself, until cancel is called.
+// watchSegment signals c when the segment grows past beyond or polling fails, until cancel is called.
 func (s *tails) watchSegment(seg *metadata.Segment, beyond storage.End, c chan<- struct{}) (cancel func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -61,7 +60,7 @@ func (s *tails) watchSegment(seg *metadata.Segment, beyond storage.End, c chan<-
 	}
 }
 
-// mayHaveOffset reports whether a segment may have something at an offset: false only if its primary has just said that it has not.
+// mayHaveOffset returns false only if the last poll showed that the segment ends before the offset.
 func (s *tails) mayHaveOffset(id storage.SegmentID, at storage.Offset) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -69,9 +68,9 @@ func (s *tails) mayHaveOffset(id storage.SegmentID, at storage.Offset) bool {
 	return t == nil || !t.known || t.end.Holds(at)
 }
 
-// pollLoop asks as long as somebody waits when an answer comes.
+// pollLoop polls the primary as long as the segment has watchers.
 func (s *tails) pollLoop(ctx context.Context, seg *metadata.Segment, t *tail) {
-	beyond, wait := storage.End(0), time.Duration(0) // the first answer is to say how far it is
+	beyond, wait := storage.End(0), time.Duration(0) // the first poll returns immediately
 	rest := pause.Backoff{First: firstTailPause, Most: tailPause}
 	for {
 		end, err := s.poll(ctx, seg, beyond, wait)
@@ -88,14 +87,14 @@ func (s *tails) pollLoop(ctx context.Context, seg *metadata.Segment, t *tail) {
 	}
 }
 
-// publishEnd passes an answer on, and reports whether to ask again.
+// publishEnd notifies the watchers of a poll's result, and reports whether to poll again.
 func (s *tails) publishEnd(ctx context.Context, id storage.SegmentID, t *tail, end storage.End, err error) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	lost := t.known && err != nil
 	t.end, t.known = end, err == nil
 	for c, beyond := range t.waiting {
-		// That a primary can't be reached is told once: who can't reach it either looks again by itself, and would spin.
+		// Signal an unreachable primary only once. Watchers retry on their own and would otherwise spin.
 		if t.known && end > beyond || lost || err != nil && !errors.Is(err, storage.ErrUnavailable) {
 			tasks.Notify(c)
 		}

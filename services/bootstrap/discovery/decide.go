@@ -8,46 +8,46 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Intent is what a broker of no cluster was told to do. The zero value: join, and nothing else.
+// Intent is how an uninitialized broker is configured to get a cluster. The zero value only joins.
 type Intent struct {
-	// List are the addresses of the brokers that are to found a cluster together, this one among them, sorted.
+	// List holds the sorted addresses of the brokers that bootstrap together, including this one.
 	List []string
-	// Alone: this broker was told to found one by itself, by its configuration for as long as it runs, or by a command, which goes before its list.
+	// Alone requests a single-broker bootstrap, by configuration or by command. It overrides List.
 	Alone bool
-	// IgnoreUnreachable goes with a command: who can't be asked is taken to have no cluster.
+	// IgnoreUnreachable assumes that unreachable brokers have no cluster. Only a command sets it.
 	IgnoreUnreachable bool
-	// Manual: the order is an operator's `cluster init`, not the configuration.
+	// Manual is set if the intent comes from `cluster init` instead of the configuration.
 	Manual bool
 }
 
 func (o Intent) wantsBootstrap() bool { return o.Alone || len(o.List) > 0 }
 
-// LocalState is how a broker stands to clusters at one instant.
+// LocalState is a snapshot of this broker's cluster membership.
 type LocalState struct {
 	Broker storage.BrokerID
-	// Address is where it says that it is called.
+	// Address is its advertised RPC address.
 	Address string
 	// Cluster is zero for none.
 	Cluster storage.ClusterID
 	Intent  Intent
-	// Joining: a call that may make it a member is under way.
+	// Joining is set while a join request is in flight.
 	Joining bool
 	// BucketFault is why the last read of the bucket failed, or empty.
 	BucketFault string
 }
 
-// Response is what one asked address has answered in one round.
+// Response is the result of querying one address in one round.
 type Response struct {
 	// Asked is the address that was called.
 	Asked string
-	// Of is the cluster whose record in the bucket names the address; zero if the configuration names it.
+	// Of is the cluster for which the bucket lists the address, or zero if the address is configured.
 	Of storage.ClusterID
-	// Shared: its name is that of several hosts. What one of them answers says nothing of the others.
+	// Shared is set if the name resolves to several hosts, so one response does not cover them all.
 	Shared bool
-	// Reached is false if nothing came back in time; then the rest is empty, and says nothing.
+	// Reached is false after a timeout or error. The following fields are then unset.
 	Reached bool
 	Broker  storage.BrokerID
-	// Address is where it says that it is called.
+	// Address is the responder's advertised RPC address.
 	Address string
 	Cluster storage.ClusterID
 	Wants   bool
@@ -55,7 +55,7 @@ type Response struct {
 	Joining bool
 }
 
-// ResponseOf is what a broker that stands so answers.
+// ResponseOf returns the response of a broker in state s.
 func ResponseOf(asked string, s LocalState) Response {
 	a := Response{Asked: asked, Reached: true, Broker: s.Broker, Address: s.Address, Cluster: s.Cluster, Joining: s.Joining}
 	if s.Cluster.IsZero() {
@@ -72,26 +72,26 @@ type Action uint8
 
 // The actions.
 const (
-	// Wait: ask again later.
+	// Wait means to retry later.
 	Wait Action = iota
-	// Confirm: nothing stands against founding. Look into the bucket now, if there is one, then ask all once more, whom it names too.
+	// Confirm means that nothing prevents a bootstrap. Read the bucket, and query all brokers again, including those that it lists.
 	Confirm
-	// Bootstrap a cluster now.
+	// Bootstrap means to create a cluster now.
 	Bootstrap
-	// Join the cluster of Verdict at one of the addresses of Verdict.
+	// Join means to join Decision.Cluster through one of Decision.At.
 	Join
 )
 
-// Decision is what a round comes to.
+// Decision is the result of a round.
 type Decision struct {
 	Do      Action
 	Cluster storage.ClusterID
 	At      []string
-	// Why says what is waited for.
+	// Why is the reason for waiting.
 	Why string
-	// InitAt is the address of the broker that a person may tell to found, who knows that there is no cluster. Empty: that would be wrong now.
+	// InitAt is the broker on which an operator who knows that there is no cluster may run `cluster init`. It is empty if that would be wrong.
 	InitAt string
-	// Unreachable: somebody does not answer, and the command has to say that they will never come.
+	// Unreachable is set if that command needs --ignore-unreachable.
 	Unreachable bool
 }
 
@@ -99,24 +99,17 @@ func waitBecause(format string, args ...any) Decision {
 	return Decision{Why: fmt.Sprintf(format, args...)}
 }
 
-// Decide is the founding rule. It is PURE. self has no cluster, and answered its own order to others before the first question of this round
-// was sent; answers are those to questions of this round alone, one for each address of the list, of the seeds, and of those that the bucket names. before are those of the
-// round before if that came to Again, and nil else.
+// Decide is the pure bootstrap rule. self has no cluster, and published its intent before this round began. answers holds this round's response for each founder, seed and address from the bucket. before holds the previous round's responses if that ended in Confirm, and is nil otherwise.
 //
-// A list founds by its lowest address, and only after every address of it, the own one too, has answered in one round: a broker of its own,
-// of no cluster, not about to be of one, with the same list. A broker told to found alone does so only after all whom it asks have answered that
-// they have no cluster and no order. Who meets a cluster joins it, whatever the order.
+// With a founders list, the lowest address bootstraps, after every address on the list has responded in one round as a distinct broker that has the same list, has no cluster and is not joining one. A single broker bootstraps after all that it queried have neither a cluster nor an intent to bootstrap. A broker that finds a cluster always joins it.
 //
-// Why two never found: under one list only one broker may. Two with orders that differ ask each other, as a list is agreed by all on it and
-// an order to one broker asks its seeds; each made its order known before it asked, so at least one sees the other's. A broker that is about
-// to join says so, so it can't be counted as free by one and be taken in by another.
+// Two brokers never both bootstrap. Within one list, only one may. Two with different intents query each other, and each published its intent first, so at least one sees the other's. A joining broker reports that, so one peer cannot count it as free while another admits it.
 //
-// Why a lost disk founds no second one: whoever founds has asked all twice, and the same brokers have answered. A broker that loses its disk has another id, so there was an
-// instant between the two rounds in which none of them had a cluster. The bucket is read at such an instant.
+// A lost disk does not cause a second cluster. The same brokers must respond in two rounds, and a broker with a new disk has a new id. So there was an instant between the rounds at which none had a cluster, and the bucket is read then.
 //
-// The limit: a cluster of which neither the configuration nor the bucket names a broker that is left is not met.
+// A cluster is not detected if neither the configuration nor the bucket names any of its surviving brokers.
 func Decide(self LocalState, before, answers []Response) Decision {
-	for _, recorded := range []bool{false, true} { // what a person has named goes before what a bucket holds
+	for _, recorded := range []bool{false, true} { // configured addresses take precedence over those from the bucket
 		if v, ok := findCluster(answers, recorded); ok {
 			return v
 		}
@@ -140,7 +133,7 @@ func Decide(self LocalState, before, answers []Response) Decision {
 	return v
 }
 
-// sameResponders reports whether the same brokers have answered as in the round before.
+// sameResponders reports whether the same brokers responded as in the previous round.
 func sameResponders(before, answers []Response) bool {
 	if before == nil {
 		return false
@@ -152,7 +145,7 @@ func sameResponders(before, answers []Response) bool {
 	})
 }
 
-// findCluster joins a cluster that an answer tells of.
+// findCluster looks for an existing cluster among the configured addresses, or with recorded among those from the bucket.
 func findCluster(answers []Response, recorded bool) (Decision, bool) {
 	v := Decision{Do: Join}
 	for _, a := range answers {
@@ -168,7 +161,7 @@ func findCluster(answers []Response, recorded bool) (Decision, bool) {
 	return v, len(v.At) > 0
 }
 
-// decideWithoutIntent is what a broker without an order waits for.
+// decideWithoutIntent explains what a broker that may only join is waiting for.
 func decideWithoutIntent(self LocalState, answers []Response) Decision {
 	reached := 0
 	for _, a := range answers {
@@ -176,9 +169,9 @@ func decideWithoutIntent(self LocalState, answers []Response) Decision {
 			reached++
 		}
 	}
-	v := waitBecause("%d of %d seeds answer, and none belongs to a cluster yet", reached, len(answers))
+	v := waitBecause("%d of %d seeds respond, but none belongs to a cluster yet", reached, len(answers))
 	if reached == 0 {
-		v = waitBecause("no seed answers (%d asked)", len(answers))
+		v = waitBecause("no seed responds (%d queried)", len(answers))
 	}
 	v.InitAt = self.Address
 	return v
@@ -189,23 +182,23 @@ func decideList(self LocalState, answers []Response) Decision {
 	owner := map[storage.BrokerID]string{}
 	for _, address := range list {
 		i := slices.IndexFunc(answers, func(a Response) bool { return a.Asked == address })
-		if i < 0 { // nobody asked it
+		if i < 0 { // not queried
 			answers = append(slices.Clip(answers), Response{Asked: address})
 			continue
 		}
 		if !answers[i].Reached {
-			continue // it stands in the way below
+			continue // findObstacle handles it
 		}
 		a := answers[i]
 		switch other, twice := owner[a.Broker]; {
 		case twice:
-			return waitBecause("%s and %s of the founding list are one broker, %s: a copied folder, or two names of one address", other, address, a.Broker)
+			return waitBecause("%s and %s in founders are the same broker, %s: check for a cloned data directory or two names for one address", other, address, a.Broker)
 		case address == self.Address && a.Broker != self.Broker:
-			return waitBecause("another broker, %s, answers at this one's address %s", a.Broker, address)
+			return waitBecause("another broker, %s, responds at this broker's address %s", a.Broker, address)
 		case a.Joining:
 			return waitBecause("%s is about to join a cluster", address)
 		case !slices.Equal(a.List, list):
-			return waitBecause("%s was started with another founding list: %s", address, formatList(a.List))
+			return waitBecause("%s was started with a different founders list: %s", address, formatList(a.List))
 		}
 		owner[a.Broker] = address
 	}
@@ -213,12 +206,12 @@ func decideList(self LocalState, answers []Response) Decision {
 		return v
 	}
 	if list[0] != self.Address {
-		return waitBecause("%s, the lowest of the founding list, has to found the cluster", list[0])
+		return waitBecause("%s, the lowest address in founders, must bootstrap the cluster", list[0])
 	}
 	return Decision{Do: Bootstrap}
 }
 
-// decideAlone is the rule for an order to one broker. If it has a list, too, the others on that never found by it, but for the lowest.
+// decideAlone is the rule for a single-broker bootstrap. Of the peers with the same founders list, only the lowest is a rival.
 func decideAlone(self LocalState, answers []Response) Decision {
 	list := self.Intent.List
 	v, ok := findObstacle(self, answers, func(a Response) bool {
@@ -230,7 +223,7 @@ func decideAlone(self LocalState, answers []Response) Decision {
 	return Decision{Do: Bootstrap}
 }
 
-// findObstacle looks among the answers for a reason not to found. The orders of those that pass names are none.
+// findObstacle looks for a reason not to bootstrap. It ignores the intent of the peers for which pass returns true.
 func findObstacle(self LocalState, answers []Response, pass func(Response) bool) (Decision, bool) {
 	var silent []Response
 	for _, a := range answers {
@@ -242,15 +235,15 @@ func findObstacle(self LocalState, answers []Response, pass func(Response) bool)
 			return waitBecause("%s is about to join a cluster", a.Asked), true
 		case a.Wants && !pass(a):
 			if len(a.List) > 0 && slices.Equal(a.List, self.Intent.List) {
-				return waitBecause("%s, the lowest of the founding list, has to found the cluster: give it the command", a.Asked), true
+				return waitBecause("%s, the lowest address in founders, must bootstrap the cluster: run the command there", a.Asked), true
 			}
-			return waitBecause("%s has an order to found a cluster too: let one broker found it, or all together (bootstrap_expect and founders)", a.Asked), true
+			return waitBecause("%s is also set to bootstrap a cluster: bootstrap on one broker only, or use bootstrap_expect and founders", a.Asked), true
 		}
 	}
 	if len(silent) == 0 || self.Intent.IgnoreUnreachable {
 		return Decision{}, false
 	}
-	v := waitBecause("no answer from %s, so it is not known whether there is a cluster to join", formatUnreachable(silent))
+	v := waitBecause("no response from %s, so it is unknown whether a cluster exists", formatUnreachable(silent))
 	v.Unreachable, v.InitAt = true, self.Address
 	if list := self.Intent.List; slices.ContainsFunc(answers, func(a Response) bool { return len(list) > 0 && a.Reached && a.Address == list[0] }) {
 		v.InitAt = list[0]
@@ -258,7 +251,7 @@ func findObstacle(self LocalState, answers []Response, pass func(Response) bool)
 	return v, true
 }
 
-// maxNamed bounds how many addresses a text names.
+// maxNamed limits the addresses in one message.
 const maxNamed = 8
 
 func formatUnreachable(silent []Response) string {
@@ -267,10 +260,10 @@ func formatUnreachable(silent []Response) string {
 	for i, a := range named {
 		word := a.Asked
 		if a.Reached {
-			word = "every host that is called " + word + " (name each by itself)"
+			word = "all hosts named " + word + " (list each one separately)"
 		}
-		if !a.Of.IsZero() && (i+1 == len(named) || named[i+1].Of != a.Of) { // once for all of one cluster
-			word += fmt.Sprintf(" (of cluster %s, as the bucket tells)", a.Of)
+		if !a.Of.IsZero() && (i+1 == len(named) || named[i+1].Of != a.Of) { // once per cluster
+			word += fmt.Sprintf(" (in cluster %s, according to the bucket)", a.Of)
 		}
 		words = append(words, word)
 	}

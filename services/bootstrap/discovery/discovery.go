@@ -1,8 +1,6 @@
-// Package discovery brings a broker of no cluster into one: it founds a cluster if it was told to and may, and else joins one.
+// Package discovery lets an uninitialized broker join an existing cluster, or bootstrap one if it is configured to and that is safe.
 //
-// A cluster is founded once. Decide is the rule, and is PURE; Settle asks the others and carries it out; the same service answers others,
-// before and after. What a broker is lives in the marker of its data directory: after a crash at any point it asks anew. Settle owns its
-// goroutines; a Service is safe for concurrent use. Its mutex is never held during I/O.
+// A cluster is bootstrapped only once. Decide is the pure rule, Discover queries the peers and applies it, and the same Service responds to those queries. The only durable state is the marker of the data directory, so discovery starts over after a crash. Discover owns its goroutines. A Service is safe for concurrent use and holds no lock during I/O.
 package discovery
 
 import (
@@ -25,40 +23,39 @@ import (
 
 const (
 	defaultEvery = 500 * time.Millisecond
-	// helloTimeout bounds a round: an answer that comes later does not count.
+	// helloTimeout bounds one round. Later responses are ignored.
 	helloTimeout = 2 * time.Second
 	joinTimeout  = 10 * time.Second
-	// bucketInterval is how often the bucket is read anew while those whom it names are waited for: they may have moved.
+	// bucketInterval is how often the bucket is reread while waiting for the brokers that it lists, which may have moved.
 	bucketInterval = 30 * time.Second
-	// maxConfirmRounds is how often a round asks again: once to confirm, and once for those that the bucket names.
+	// maxConfirmRounds limits the repeated queries of a round. Normally one confirms, and one covers the brokers from the bucket.
 	maxConfirmRounds = 4
-	// Bounds of what comes from outside.
+	// Limits on untrusted input.
 	maxList       = 64
 	maxAddress    = 256
 	maxAttributes = 32
 	maxKnown      = 1024
 )
 
-// Config is who a broker is and what it was told.
+// Config holds a broker's identity and bootstrap settings.
 type Config struct {
 	Self  storage.BrokerID
 	Level storage.Level
 	// RPC, Raft, API and Gossip are host:port under which others call this broker. RPC is required.
 	RPC, Raft, API, Gossip string
 	Attributes             map[string]string
-	// Expect and List order a founding: the list has Expect addresses (host:port as in RPC), this broker's among them, and all brokers on it
-	// are started with the same one, in any order. 0 and none: no order.
+	// Expect and List request a joint bootstrap. List has Expect RPC addresses, including this broker's, and must be the same on all of them, in any order.
 	Expect int
 	List   []string
-	// Alone orders this broker to found one by itself, after the seeds and whom the bucket names have said that they have none.
+	// Alone requests a single-broker bootstrap, once the seeds and the brokers listed in the bucket have reported no cluster.
 	Alone bool
-	// Member: the disk names a cluster. There will be no founding, so what is said of one may be old.
+	// Member is set if the data directory already belongs to a cluster. The bootstrap settings may then be outdated.
 	Member bool
-	// Seeds are the RPC addresses of some brokers of the cluster, or of the one to be.
+	// Seeds are the RPC addresses of some brokers of the existing or future cluster.
 	Seeds []string
-	// Every is the pause between two rounds of questions. Default 500 ms.
+	// Every is the delay between rounds. Default 500 ms.
 	Every time.Duration
-	// Start is drawn for this start of the process.
+	// Start is a random nonce for this start of the process.
 	Start [16]byte
 }
 
@@ -74,22 +71,22 @@ func (c Config) Validate() error {
 		}
 	}
 	if c.Self == 0 {
-		fault("founding needs a broker id")
+		fault("bootstrap needs a broker id")
 	}
 	if c.Alone && len(c.List) > 0 {
-		fault("a broker founds alone or by a list")
+		fault("set either bootstrap or founders, not both")
 	}
 	if c.Expect != len(c.List) {
 		fault("bootstrap-expect is %d and its list has %d addresses", c.Expect, len(c.List))
 	}
 	if len(c.List) > maxList || len(c.Seeds) > maxList {
-		fault("more than %d addresses in the founding list or the seeds", maxList)
+		fault("more than %d addresses in founders or join", maxList)
 	}
 	if len(c.List) > 0 && !slices.Contains(c.List, c.RPC) && !c.Member {
-		fault("founders: they lack this broker's own address %s: add it, or set advertise to the host that they name", c.RPC)
+		fault("founders does not include this broker's own address %s: add it, or set advertise to the listed host", c.RPC)
 	}
 	if sorted := slices.Sorted(slices.Values(c.List)); len(slices.Compact(sorted)) != len(c.List) {
-		fault("the founding list names an address twice")
+		fault("founders lists an address twice")
 	}
 	if c.Every < 0 {
 		fault("pause %v is negative", c.Every)
@@ -97,11 +94,11 @@ func (c Config) Validate() error {
 	return errors.Join(faults...)
 }
 
-// Marker is what the broker's disk says of its cluster. Implementations are safe for concurrent use.
+// Marker stores the broker's cluster id on disk. Implementations must be safe for concurrent use.
 type Marker interface {
-	// Cluster is what is durable; zero for none.
+	// Cluster returns the durable cluster id, or zero.
 	Cluster() storage.ClusterID
-	// Found draws an id and makes it, and that its founding is due, durable before it returns.
+	// Bootstrap generates a cluster id and durably records it as a pending bootstrap.
 	Bootstrap() (storage.ClusterID, error)
 	// Join makes the cluster durable before it returns.
 	Join(storage.ClusterID) error
@@ -110,48 +107,48 @@ type Marker interface {
 // Applicant is a broker that asks to be admitted.
 type Applicant struct {
 	Broker storage.BrokerID
-	// Level is the highest that it understands.
+	// Level is the highest feature level that it supports.
 	Level                  storage.Level
 	RPC, Raft, API, Gossip string
 	Attributes             map[string]string
-	// Start is what is to be registered; its Boot is 0 for a broker that only asks to be admitted.
+	// Start is the start to register. Its Boot is 0 if the broker only requests admission.
 	Start Start
 }
 
 // Start is one start of a broker that has a disk.
 type Start struct {
 	Boot         storage.Boot
-	JournalGroup uint64   // how far the journal was before this start
-	Nonce        [16]byte // drawn for this start: what tells a folder from its copy
+	JournalGroup uint64   // the journal's last commit group before this start
+	Nonce        [16]byte // random; distinguishes a data directory from its clone
 	Ops          string   // address of the operations port
 }
 
-// Admission is what a broker is told that was admitted, now or before.
+// Admission is the response to an admitted broker.
 type Admission struct {
 	Known []Known
-	// Generation counts how often its metadata replicas were given to others because it was away for too long.
+	// Generation counts how often its metadata replicas were replaced because it was offline for too long.
 	Generation uint32
-	// Boot and JournalGroup are what is registered of the broker; 0 if it never was.
+	// Boot and JournalGroup are the registered values, or 0 if it never registered.
 	Boot         storage.Boot
 	JournalGroup uint64
 }
 
-// Known is a broker of the cluster, for who has not heard of it yet.
+// Known holds the addresses of a cluster member.
 type Known struct {
 	Broker            storage.BrokerID
 	RPC, Raft, Gossip string
 }
 
-// Admitter records brokers in the cluster. Admitting one again changes nothing. An error that wraps storage.ErrFolderRefused,
+// Admitter records brokers in the cluster. Admitting one again changes nothing. An error that wraps storage.ErrDataDirRefused,
 // storage.ErrNewerFormat or storage.ErrInvalid is final; any other is temporary.
 type Admitter interface {
 	Admit(ctx context.Context, n Applicant) (Admission, error)
 }
 
-// BucketCluster is what a bucket tells of a cluster that has something in it.
+// BucketCluster is a cluster that has objects in the bucket.
 type BucketCluster struct {
 	Cluster storage.ClusterID
-	// Brokers are the RPC addresses under which its brokers are found, if it has recorded them.
+	// Brokers holds the RPC addresses of its brokers, if the bucket lists them.
 	Brokers []string
 }
 
@@ -159,19 +156,19 @@ type BucketCluster struct {
 type Deps struct {
 	Logger *slog.Logger
 	Marker Marker
-	// Dial returns the way to whoever listens at an RPC address. It must not block.
+	// Dial returns a client for an RPC address. It must not block.
 	Dial func(address string) *connect.Client
 	// Lookup returns the IP addresses of a host. Nil: the system's.
 	Lookup func(ctx context.Context, host string) ([]net.IPAddr, error)
-	// ListBucketClusters reads what the bucket tells of clusters; it gives up in time. Nil: there is no bucket.
+	// ListBucketClusters reads the clusters from the bucket, with a timeout. It is nil without a bucket.
 	ListBucketClusters func(context.Context) ([]BucketCluster, error)
-	// Command is what a person types to have the broker at an RPC address found a cluster.
+	// Command returns the command line that bootstraps a cluster on the broker at an RPC address.
 	Command func(address string, ignoreUnreachable bool) string
-	// State is what the broker tells others of its storage, with free and total bytes of its disk. Nil: nothing.
+	// State, if set, returns the broker's storage state and its disk space in bytes.
 	State func() (state string, free, total uint64)
 }
 
-// Service answers ClusterService, and settles this broker.
+// Service finds this broker's cluster and implements intrav1connect.ClusterServiceHandler.
 type Service struct {
 	cfg  Config
 	deps Deps
@@ -179,23 +176,23 @@ type Service struct {
 	list []string // sorted
 	ask  chan initRequest
 
-	// Of the goroutine that settles.
+	// Owned by Discover.
 	bucketClusters []BucketCluster
 	bucketReadAt   time.Time
 	bucketFault    string
 
 	mu          sync.Mutex
-	init        *initRequest // under way
+	init        *initRequest // in progress
 	joining     bool
 	discovering bool
-	waits       string // what Settle waits for
+	waits       string // what Discover is waiting for
 	admitter    Admitter
 }
 
-// initRequest is an order to found alone, and where its end is told.
+// initRequest is a pending `cluster init`.
 type initRequest struct {
 	ignoreUnreachable bool
-	done              chan initResponse // has room for one
+	done              chan initResponse // capacity 1
 }
 
 type initResponse struct {
@@ -205,7 +202,7 @@ type initResponse struct {
 
 var _ intrav1connect.ClusterServiceHandler = (*Service)(nil)
 
-// New returns a service that answers at once. Errors: storage.ErrInvalid.
+// New returns a service that is ready to handle requests. Errors: storage.ErrInvalid.
 func New(cfg Config, deps Deps) (*Service, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -222,11 +219,11 @@ func New(cfg Config, deps Deps) (*Service, error) {
 	if deps.Lookup == nil {
 		deps.Lookup = net.DefaultResolver.LookupIPAddr
 	}
-	cfg.Seeds = slices.DeleteFunc(slices.Clone(cfg.Seeds), func(a string) bool { return a == cfg.RPC }) // it has nothing to tell itself
+	cfg.Seeds = slices.DeleteFunc(slices.Clone(cfg.Seeds), func(a string) bool { return a == cfg.RPC }) // no need to query itself
 	return &Service{cfg: cfg, deps: deps, log: deps.Logger, list: slices.Sorted(slices.Values(cfg.List)), ask: make(chan initRequest)}, nil
 }
 
-// localState is how this broker stands now.
+// localState returns a snapshot of this broker's membership and intent.
 func (s *Service) localState() LocalState {
 	s.mu.Lock()
 	joining, order := s.joining, Intent{List: s.list, Alone: s.cfg.Alone}
@@ -235,25 +232,24 @@ func (s *Service) localState() LocalState {
 		order.Manual = true
 	}
 	s.mu.Unlock()
-	// The marker last: a join that was under way is either seen in joining, or has written it.
+	// Read the marker last: a concurrent join then shows either in joining or in the marker.
 	return LocalState{Broker: s.cfg.Self, Address: s.cfg.RPC, Cluster: s.deps.Marker.Cluster(), Intent: order, Joining: joining}
 }
 
-// Outcome is how a broker came to its cluster.
+// Outcome describes how a broker got its cluster.
 type Outcome struct {
 	Cluster storage.ClusterID
-	// Bootstrapped: this broker founds it, now or by an earlier start of this Service.
+	// Bootstrapped is set if this broker created the cluster.
 	Bootstrapped bool
 	// Known are brokers of the cluster, if it was joined now.
 	Known []Known
 	// At is the address of the broker that admitted this one, if it was joined now.
 	At string
-	// OtherClusters are the clusters that have something in the bucket, if one was founded now.
+	// OtherClusters lists the clusters that already used the bucket at the time of a bootstrap.
 	OtherClusters []BucketCluster
 }
 
-// Discover returns the cluster of this broker: at once if its disk names one, else as soon as one is founded or joined. It asks and waits until
-// ctx ends. One call at a time. Errors: storage.ErrFolderRefused (the cluster will never admit this broker), those of ctx and of the marker.
+// Discover returns this broker's cluster. Unless the marker has one, it retries until a cluster is bootstrapped or joined, or ctx is done. It must not be called concurrently. Errors: storage.ErrDataDirRefused (the cluster permanently rejects this broker), and those of ctx and the marker.
 func (s *Service) Discover(ctx context.Context) (Outcome, error) {
 	if c := s.deps.Marker.Cluster(); !c.IsZero() {
 		return Outcome{Cluster: c}, nil
@@ -285,18 +281,18 @@ func (s *Service) Discover(ctx context.Context) (Outcome, error) {
 	}
 }
 
-// explainWait is why a round led nowhere, and what a person can do about it who knows more.
+// explainWait returns the reason for waiting, with the command that overrides it.
 func (s *Service) explainWait(v Decision) string {
 	switch {
 	case v.Unreachable:
-		return v.Why + "; only if none of them, nor any other broker of their cluster, will ever come: `" + s.deps.Command(v.InitAt, true) + "`"
+		return v.Why + "; if they and all other brokers of their cluster are permanently lost, run `" + s.deps.Command(v.InitAt, true) + "`"
 	case v.InitAt != "":
-		return v.Why + "; if there is none to join, have this broker found one with `" + s.deps.Command(s.cfg.RPC, false) + "`"
+		return v.Why + "; if there is no cluster to join, bootstrap one with `" + s.deps.Command(s.cfg.RPC, false) + "`"
 	}
 	return v.Why
 }
 
-// Waits is what Settle waits for, and what can be done; empty before its first round has ended.
+// Waits returns what Discover is waiting for, or "" before its first round has ended.
 func (s *Service) Waits() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -315,10 +311,10 @@ func (s *Service) setDiscovering(on bool) {
 	s.discovering = on
 }
 
-// runRound asks, once more before a founding, and does what follows. A command to found alone lives for one round.
+// runRound queries the peers, repeats that before a bootstrap, and acts on the decision. An init request applies to one round.
 func (s *Service) runRound(ctx context.Context, order *initRequest) (out Outcome, v Decision, err error) {
 	if order != nil {
-		s.setInit(order) // known to others before they are asked
+		s.setInit(order) // publish the intent before querying
 		defer func() {
 			s.setInit(nil)
 			order.done <- initResult(out, v, err)
@@ -338,7 +334,7 @@ func (s *Service) runRound(ctx context.Context, order *initRequest) (out Outcome
 			break
 		}
 		if n == maxConfirmRounds {
-			v = waitBecause("other brokers answer each time at the same addresses: name each broker by itself in join")
+			v = waitBecause("different brokers keep responding at the same addresses: list each broker separately in join")
 			break
 		}
 		if order == nil || s.bucketFault == "" { // an operator does not wait for another timeout
@@ -351,11 +347,11 @@ func (s *Service) runRound(ctx context.Context, order *initRequest) (out Outcome
 		out.Cluster, err = s.deps.Marker.Bootstrap()
 		out.Bootstrapped, out.OtherClusters = true, s.bucketClusters
 		if err == nil {
-			s.log.InfoContext(ctx, "founding a cluster", "cluster", out.Cluster.String())
+			s.log.InfoContext(ctx, "bootstrapping a cluster", "cluster", out.Cluster.String())
 		}
 	case Join:
 		if order != nil {
-			return out, v, nil // it is joined in the next round; the order ends refused
+			return out, v, nil // reject the init request; the next round joins
 		}
 		out, v.Why, err = s.joinCluster(ctx, v)
 	}
@@ -375,7 +371,7 @@ func (s *Service) readBucket(ctx context.Context) {
 		brokers += len(r.Brokers)
 	}
 	if err == nil && brokers > maxKnown {
-		err = fmt.Errorf("it names %d brokers, at most %d are asked: %w", brokers, maxKnown, storage.ErrTooLarge)
+		err = fmt.Errorf("the bucket lists %d brokers, the limit is %d: %w", brokers, maxKnown, storage.ErrTooLarge)
 	}
 	switch {
 	case err == nil:
@@ -393,12 +389,12 @@ func initResult(out Outcome, v Decision, err error) initResponse {
 	case out.Bootstrapped:
 		return initResponse{cluster: out.Cluster}
 	case v.Do == Join:
-		err = fmt.Errorf("cluster %s is there already, at %s; this broker joins it: %w", v.Cluster, v.At[0], storage.ErrConflict)
+		err = fmt.Errorf("cluster %s already exists at %s, and this broker will join it: %w", v.Cluster, v.At[0], storage.ErrConflict)
 	case v.Unreachable:
-		err = fmt.Errorf("no cluster is founded: %s; only if none of them, nor any other broker of their cluster, will ever come: --ignore-unreachable: %w",
+		err = fmt.Errorf("cannot bootstrap: %s; if they and all other brokers of their cluster are permanently lost, use --ignore-unreachable: %w",
 			v.Why, storage.ErrConflict)
 	default:
-		err = fmt.Errorf("no cluster is founded: %s: %w", v.Why, storage.ErrConflict)
+		err = fmt.Errorf("cannot bootstrap: %s: %w", v.Why, storage.ErrConflict)
 	}
 	return initResponse{err: err}
 }
@@ -409,9 +405,9 @@ func (s *Service) setInit(o *initRequest) {
 	s.init = o
 }
 
-// queryPeers asks the list, the seeds and whom the bucket names at once, and returns when all have answered or their time is over.
+// queryPeers concurrently queries the founders, the seeds and the brokers from the bucket, for up to helloTimeout.
 func (s *Service) queryPeers(ctx context.Context) []Response {
-	answers := []Response{} // not nil: this is a round
+	answers := []Response{} // nil would mean that there was no round
 	ask := func(address string, of storage.ClusterID) {
 		if !slices.ContainsFunc(answers, func(a Response) bool { return a.Asked == address }) {
 			answers = append(answers, Response{Asked: address, Of: of})
@@ -432,7 +428,7 @@ func (s *Service) queryPeers(ctx context.Context) []Response {
 	var group errgroup.Group
 	alone := s.localState().Intent.Alone
 	for i, a := range answers {
-		if a.Asked == s.cfg.RPC && len(s.list) == 1 { // a list of one has nobody to mistake for another
+		if a.Asked == s.cfg.RPC && len(s.list) == 1 { // a single founder cannot be confused with another
 			answers[i] = ResponseOf(a.Asked, s.localState())
 			continue
 		}
@@ -443,11 +439,11 @@ func (s *Service) queryPeers(ctx context.Context) []Response {
 			return nil
 		})
 	}
-	_ = group.Wait() // none of them fails: no answer is one too
+	_ = group.Wait() // failures are recorded in the responses
 	return answers
 }
 
-// resolvesToMany reports whether the host of an address is a name of several, as that of a service may be. A host may have one address of each kind.
+// resolvesToMany reports whether a host name has several IPv4 or several IPv6 addresses, as a service name may.
 func (s *Service) resolvesToMany(ctx context.Context, address string) bool {
 	host, _, err := net.SplitHostPort(address)
 	if err != nil || net.ParseIP(host) != nil {
@@ -455,7 +451,7 @@ func (s *Service) resolvesToMany(ctx context.Context, address string) bool {
 	}
 	found, err := s.deps.Lookup(ctx, host)
 	if err != nil {
-		return false // it is not reached either
+		return false // the query will fail too
 	}
 	v4 := 0
 	for _, a := range found {
@@ -471,7 +467,7 @@ func (s *Service) queryPeer(ctx context.Context, address string) Response {
 		Broker: uint64(s.cfg.Self), RpcAddress: s.cfg.RPC,
 	})
 	if err != nil {
-		s.log.DebugContext(ctx, "no answer", "address", address, "error", err)
+		s.log.DebugContext(ctx, "peer did not respond", "address", address, "error", err)
 		return Response{Asked: address}
 	}
 	a := Response{
@@ -480,13 +476,13 @@ func (s *Service) queryPeer(ctx context.Context, address string) Response {
 	}
 	var ok bool
 	if a.Cluster, ok = clusterOf(res.GetClusterId()); !ok || a.Broker == 0 || len(a.List) > maxList {
-		s.log.WarnContext(ctx, "an answer makes no sense; it is taken as none", "address", address)
+		s.log.WarnContext(ctx, "ignoring a malformed response", "address", address)
 		return Response{Asked: address}
 	}
 	return a
 }
 
-// clusterOf reads a cluster id; none is the zero one.
+// clusterOf parses a cluster id. Empty input gives the zero id.
 func clusterOf(b []byte) (c storage.ClusterID, ok bool) {
 	if len(b) != 0 && len(b) != len(c) {
 		return c, false
@@ -495,10 +491,10 @@ func clusterOf(b []byte) (c storage.ClusterID, ok bool) {
 	return c, true
 }
 
-// joinCluster asks the brokers of a cluster, one after the other, to be admitted.
+// joinCluster requests admission from each of the cluster's brokers in turn.
 func (s *Service) joinCluster(ctx context.Context, v Decision) (out Outcome, why string, err error) {
 	s.setJoining(true)
-	defer s.setJoining(false) // after the marker is written, or when the call is over and its answer lost
+	defer s.setJoining(false) // only after the marker is written or the call has failed
 	for _, address := range v.At {
 		res, err := s.callJoin(ctx, address)
 		if err != nil {
@@ -509,7 +505,7 @@ func (s *Service) joinCluster(ctx context.Context, v Decision) (out Outcome, why
 			return out, "", fmt.Errorf("cluster %s refuses this broker: %.300s: %w", v.Cluster, res.GetRefused(), storage.ErrDataDirRefused)
 		}
 		if c, ok := clusterOf(res.GetClusterId()); !ok || c != v.Cluster {
-			why = fmt.Sprintf("%s was of cluster %s and is of another now", address, v.Cluster)
+			why = fmt.Sprintf("%s no longer belongs to cluster %s", address, v.Cluster)
 			continue
 		}
 		if err := s.deps.Marker.Join(v.Cluster); err != nil {

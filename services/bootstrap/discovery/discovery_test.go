@@ -208,7 +208,7 @@ func TestOneOfTheListIsMissing(t *testing.T) {
 	a := newPeer(t, 1, Config{RPC: list[0], List: list}, &memMarker{next: 1})
 	b := newPeer(t, 2, Config{RPC: list[1], List: list}, &memMarker{next: 2})
 	for _, end := range []<-chan settled{a.settle(ctx), b.settle(ctx)} {
-		if got := <-end; !errors.Is(got.err, context.DeadlineExceeded) || !strings.Contains(got.err.Error(), "no answer from "+list[2]+", so it is not known") {
+		if got := <-end; !errors.Is(got.err, context.DeadlineExceeded) || !strings.Contains(got.err.Error(), "no response from "+list[2]+", so it is not known") {
 			t.Fatalf("without the third: %+v", got)
 		}
 	}
@@ -307,9 +307,9 @@ func TestInit(t *testing.T) {
 			return
 		}
 	}
-	refused(p, false, "no answer from "+at[1])
+	refused(p, false, "no response from "+at[1])
 	other := newPeer(t, 2, Config{RPC: at[1], List: []string{at[1], at[2]}}, &memMarker{})
-	refused(p, true, at[1]+" has an order to found a cluster too")
+	refused(p, true, at[1]+" is also set to bootstrap")
 	other.stop()
 	res, err := order(p, true)
 	if err != nil || res.GetClusterId()[0] != 1 {
@@ -357,13 +357,13 @@ func TestListGoesOnWithoutTheDead(t *testing.T) {
 		peers, ends = append(peers, p), append(ends, p.settle(ctx))
 	}
 	for _, p := range peers {
-		p.until(ctx, t, "no answer from "+list[2], command(list[0], true))
+		p.until(ctx, t, "no response from "+list[2], command(list[0], true))
 	}
 	for _, c := range []struct {
 		at     int
 		ignore bool
 		why    string
-	}{{1, true, list[0] + ", the lowest of the founding list, has to found"}, {0, false, "--ignore-unreachable"}} {
+	}{{1, true, list[0] + ", the lowest address in founders, must bootstrap"}, {0, false, "--ignore-unreachable"}} {
 		_, err := peers[c.at].Init(ctx, &intrav1.InitRequest{IgnoreUnreachable: c.ignore})
 		if !errors.Is(err, storage.ErrConflict) || !strings.Contains(err.Error(), c.why) {
 			t.Fatalf("want %q: %v", c.why, err)
@@ -386,10 +386,10 @@ func TestFounderWithoutItsDisk(t *testing.T) {
 	ctx := within(t, 20*time.Second)
 	p := newPeer(t, 9, Config{RPC: at[0], Alone: true, Seeds: at}, &memMarker{next: 9})
 	end := p.settle(ctx)
-	p.until(ctx, t, "no answer from "+at[1]+", "+at[2], command(at[0], true))
+	p.until(ctx, t, "no response from "+at[1]+", "+at[2], command(at[0], true))
 	newPeer(t, 2, Config{RPC: at[1]}, &memMarker{})              // it never was of the cluster
 	for strings.Contains(p.Waits(), at[1]) && ctx.Err() == nil { // until that has answered
-		p.until(ctx, t, "no answer from "+at[2])
+		p.until(ctx, t, "no response from "+at[2])
 	}
 	newPeer(t, 3, Config{RPC: at[2]}, &memMarker{cluster: storage.ClusterID{7}}).SetAdmitter(&members{})
 	if got := <-end; got.err != nil || got.out.Cluster != (storage.ClusterID{7}) || got.out.Bootstrapped || got.out.At != at[2] {
@@ -413,7 +413,7 @@ func TestOneNameForAll(t *testing.T) {
 		return []net.IPAddr{{IP: net.IPv4(127, 0, 0, 1)}, {IP: net.IPv6loopback}, {IP: net.IPv4(127, 0, 0, 2)}}, nil
 	}
 	end := p.settle(ctx)
-	p.until(ctx, t, "every host that is called "+name, command(at[0], true))
+	p.until(ctx, t, "all hosts named "+name, command(at[0], true))
 	other.SetAdmitter(&members{})
 	if err := other.marker.Join(storage.ClusterID{7}); err != nil {
 		t.Fatal(err)
@@ -445,7 +445,7 @@ func TestBucketNamesTheCluster(t *testing.T) {
 	}
 	p := founder([]BucketCluster{{other, at}})
 	end := p.settle(ctx)
-	p.until(ctx, t, at[1]+" (of cluster "+other.String(), command(at[0], true))
+	p.until(ctx, t, at[1]+" (in cluster "+other.String(), command(at[0], true))
 	newPeer(t, 2, Config{RPC: at[1]}, &memMarker{cluster: other}).SetAdmitter(&members{})
 	if got := <-end; got.err != nil || got.out.Cluster != other || got.out.Bootstrapped {
 		t.Errorf("%+v", got)
@@ -491,7 +491,7 @@ func TestInitMeetsACluster(t *testing.T) {
 	p := newPeer(t, 2, Config{RPC: at[1], Seeds: at[:1]}, &memMarker{next: 2})
 	o := &initRequest{done: make(chan initResponse, 1)}
 	out, _, err := p.runRound(within(t, 10*time.Second), o)
-	if end := <-o.done; err != nil || !out.Cluster.IsZero() || !errors.Is(end.err, storage.ErrConflict) || !strings.Contains(end.err.Error(), "is there already, at "+at[0]) {
+	if end := <-o.done; err != nil || !out.Cluster.IsZero() || !errors.Is(end.err, storage.ErrConflict) || !strings.Contains(end.err.Error(), "already exists at "+at[0]) {
 		t.Fatalf("%+v, %v, %+v", out, err, end)
 	}
 	if st := p.localState(); st.Intent.wantsBootstrap() {
@@ -527,15 +527,15 @@ func TestListsThatCannotFound(t *testing.T) {
 	stranger := mine
 	stranger.Broker = 5
 	for why, answers := range map[string][]Response{
-		"no answer from b:1":                     {mine},
-		"is about to join":                       change(func(a *Response) { a.Joining = true }),
-		"another founding list: none":            change(func(a *Response) { a.List = nil }),
-		"another founding list: b:1, c:1":        change(func(a *Response) { a.List = []string{"b:1", "c:1"} }),
-		"are one broker":                         change(func(a *Response) { a.Broker = 1 }),
-		"answers at this one's address":          {stranger, free},
-		"no answer from s:1":                     {mine, free, {Asked: "s:1"}},
-		"s:1 has an order to found":              {mine, free, {Asked: "s:1", Reached: true, Broker: 9, Wants: true}},
-		"a:1, the lowest of the founding list, ": nil,
+		"no response from b:1":                  {mine},
+		"is about to join":                      change(func(a *Response) { a.Joining = true }),
+		"different founders list: none":         change(func(a *Response) { a.List = nil }),
+		"different founders list: b:1, c:1":     change(func(a *Response) { a.List = []string{"b:1", "c:1"} }),
+		"are the same broker":                   change(func(a *Response) { a.Broker = 1 }),
+		"responds at this broker's address":     {stranger, free},
+		"no response from s:1":                  {mine, free, {Asked: "s:1"}},
+		"s:1 is also set to bootstrap":          {mine, free, {Asked: "s:1", Reached: true, Broker: 9, Wants: true}},
+		"a:1, the lowest address in founders, ": nil,
 	} {
 		from := self
 		if answers == nil {
@@ -550,7 +550,7 @@ func TestListsThatCannotFound(t *testing.T) {
 
 func TestConfigFaultsAreToldAtOnce(t *testing.T) {
 	err := Config{RPC: "nowhere", Expect: 3, List: []string{"a:1", "a:1"}, Seeds: []string{"b:0"}, Every: -1}.Validate()
-	for _, part := range []string{`"nowhere"`, `"b:0"`, "needs a broker id", "bootstrap-expect is 3 and its list has 2", "lack this broker's own", "twice", "negative"} {
+	for _, part := range []string{`"nowhere"`, `"b:0"`, "needs a broker id", "bootstrap-expect is 3 and its list has 2", "not include this broker's own", "twice", "negative"} {
 		if !errors.Is(err, storage.ErrInvalid) || !strings.Contains(err.Error(), part) {
 			t.Errorf("%q is not told: %v", part, err)
 		}

@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// SetAdmitter answers Join from now on. Before that, and on a broker of no cluster, Join is refused for the time being.
+// SetAdmitter enables Join. Until then, and without a cluster, Join returns a retriable error.
 func (s *Service) SetAdmitter(a Admitter) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -26,10 +26,10 @@ func (s *Service) getAdmitter() Admitter {
 	return s.admitter
 }
 
-// Hello says who listens here.
+// Hello returns this broker's identity and cluster membership.
 func (s *Service) Hello(ctx context.Context, req *intrav1.HelloRequest) (*intrav1.HelloResponse, error) {
 	a := ResponseOf("", s.localState())
-	s.log.DebugContext(ctx, "asked who this is", "broker", storage.BrokerID(req.GetBroker()).String(), "rpc", req.GetRpcAddress()[:min(len(req.GetRpcAddress()), maxAddress)])
+	s.log.DebugContext(ctx, "received hello", "broker", storage.BrokerID(req.GetBroker()).String(), "rpc", req.GetRpcAddress()[:min(len(req.GetRpcAddress()), maxAddress)])
 	res := &intrav1.HelloResponse{
 		Broker: uint64(a.Broker), RpcAddress: s.cfg.RPC, GossipAddress: s.cfg.Gossip, WantsFounding: a.Wants, FoundingList: a.List,
 		Joining: a.Joining, Level: uint32(s.cfg.Level),
@@ -37,7 +37,7 @@ func (s *Service) Hello(ctx context.Context, req *intrav1.HelloRequest) (*intrav
 	if !a.Cluster.IsZero() {
 		res.ClusterId = a.Cluster[:]
 	}
-	if s.getAdmitter() != nil { // the cluster has let this start in
+	if s.getAdmitter() != nil { // the cluster has accepted this start
 		res.Start = s.cfg.Start[:]
 	}
 	if s.deps.State != nil {
@@ -50,14 +50,14 @@ func (s *Service) Hello(ctx context.Context, req *intrav1.HelloRequest) (*intrav
 func (s *Service) Join(ctx context.Context, req *intrav1.JoinRequest) (*intrav1.JoinResponse, error) {
 	cluster, admitter := s.deps.Marker.Cluster(), s.getAdmitter()
 	if cluster.IsZero() || admitter == nil {
-		return nil, fmt.Errorf("broker %s admits nobody yet: %w", s.cfg.Self, storage.ErrUnavailable)
+		return nil, fmt.Errorf("broker %s is not ready to admit brokers: %w", s.cfg.Self, storage.ErrUnavailable)
 	}
 	if req.GetBroker() == 0 || len(req.GetAttributes()) > maxAttributes {
-		return nil, fmt.Errorf("a newcomer without an id, or with more than %d attributes: %w", maxAttributes, storage.ErrInvalid)
+		return nil, fmt.Errorf("the join request has no broker id or more than %d attributes: %w", maxAttributes, storage.ErrInvalid)
 	}
 	for _, a := range []string{req.GetRpcAddress(), req.GetRaftAddress(), req.GetApiAddress(), req.GetGossipAddress(), req.GetOpsAddress()} {
 		if len(a) > maxAddress {
-			return nil, fmt.Errorf("an address of more than %d bytes: %w", maxAddress, storage.ErrTooLarge)
+			return nil, fmt.Errorf("an address is longer than %d bytes: %w", maxAddress, storage.ErrTooLarge)
 		}
 	}
 	n := Applicant{
@@ -67,13 +67,13 @@ func (s *Service) Join(ctx context.Context, req *intrav1.JoinRequest) (*intrav1.
 	if req.GetBoot() > 0 {
 		n.Start = Start{Boot: storage.Boot(req.GetBoot()), JournalGroup: req.GetJournalGroup(), Ops: req.GetOpsAddress()}
 		if copy(n.Start.Nonce[:], req.GetStart()) < len(n.Start.Nonce) {
-			return nil, fmt.Errorf("a start without its 16 bytes: %w", storage.ErrInvalid)
+			return nil, fmt.Errorf("the start nonce must have 16 bytes: %w", storage.ErrInvalid)
 		}
 	}
 	admitted, err := admitter.Admit(ctx, n)
 	switch {
 	case errors.Is(err, storage.ErrDataDirRefused), errors.Is(err, storage.ErrNewerFormat), errors.Is(err, storage.ErrInvalid):
-		s.log.WarnContext(ctx, "a broker is refused", "broker", n.Broker.String(), "rpc", n.RPC, "error", err)
+		s.log.WarnContext(ctx, "broker rejected", "broker", n.Broker.String(), "rpc", n.RPC, "error", err)
 		return &intrav1.JoinResponse{Refused: err.Error()}, nil
 	case err != nil:
 		return nil, err
@@ -89,8 +89,7 @@ func (s *Service) Join(ctx context.Context, req *intrav1.JoinRequest) (*intrav1.
 	return res, nil
 }
 
-// Init orders this broker to found a cluster alone, whatever its configuration orders. Errors: storage.ErrConflict (it has one, or somebody stands against it; the text
-// says who), storage.ErrUnavailable (it is not ready to be told).
+// Init bootstraps a single-broker cluster, overriding the configuration. Errors: storage.ErrConflict (the broker has a cluster, or a peer prevents it), storage.ErrUnavailable (Discover is not running).
 func (s *Service) Init(ctx context.Context, req *intrav1.InitRequest) (*intrav1.InitResponse, error) {
 	if c := s.deps.Marker.Cluster(); !c.IsZero() {
 		return nil, fmt.Errorf("this broker belongs to cluster %s: %w", c, storage.ErrConflict)
@@ -105,7 +104,7 @@ func (s *Service) Init(ctx context.Context, req *intrav1.InitRequest) (*intrav1.
 	select {
 	case s.ask <- o:
 	case <-ctx.Done():
-		return nil, fmt.Errorf("the order was not taken: %w: %w", storage.ErrUnavailable, ctx.Err())
+		return nil, fmt.Errorf("the init request was not started: %w: %w", storage.ErrUnavailable, ctx.Err())
 	}
 	select {
 	case end := <-o.done:
@@ -114,7 +113,7 @@ func (s *Service) Init(ctx context.Context, req *intrav1.InitRequest) (*intrav1.
 		}
 		return &intrav1.InitResponse{ClusterId: end.cluster[:]}, nil
 	case <-ctx.Done():
-		return nil, fmt.Errorf("the order was taken and its end is not known: %w: %w", storage.ErrUnavailable, ctx.Err())
+		return nil, fmt.Errorf("the init request was started, but its outcome is unknown: %w: %w", storage.ErrUnavailable, ctx.Err())
 	}
 }
 
@@ -132,7 +131,7 @@ func (s *Service) GossipAddresses(ctx context.Context) []string {
 				Broker: uint64(s.cfg.Self), RpcAddress: s.cfg.RPC,
 			})
 			if err != nil {
-				return nil // it is asked again while it is needed
+				return nil // the caller retries
 			}
 			if c, ok := clusterOf(res.GetClusterId()); ok && c == cluster && len(res.GetGossipAddress()) <= maxAddress {
 				found[i] = res.GetGossipAddress()

@@ -36,7 +36,7 @@ const (
 const sumBytes = 8
 
 // InspectFolder reports whether the folder has never been used. It writes nothing. storage.ErrNewerFormat: a higher level than
-// understood was met here; storage.ErrFolderRefused: it belongs to another broker or cluster.
+// understood was met here; storage.ErrDataDirRefused: it belongs to another broker or cluster.
 func InspectFolder(dir string, id Identity, understood storage.Level) (fresh bool, err error) {
 	level, err := readLevel(dir)
 	if err != nil {
@@ -65,7 +65,7 @@ func (id Identity) line() string {
 }
 
 // LockFolder makes the folder where it is missing and takes it for this process alone. The library's own locks do not keep out a
-// second opening by the same process, and come too late for us. storage.ErrFolderRefused: in use.
+// second opening by the same process, and come too late for us. storage.ErrDataDirRefused: in use.
 func LockFolder(dir string) (io.Closer, error) {
 	if err := os.MkdirAll(dir, 0o750); err != nil {
 		return nil, fmt.Errorf("make the raft folder: %w", err)

@@ -56,7 +56,7 @@ type Events struct {
 	Owner    func(replica uint64) (storage.BrokerID, bool)
 }
 
-// Open takes the folder, opens it and listens. storage.ErrFolderRefused: in use, or of another broker or cluster.
+// Open takes the folder, opens it and listens. storage.ErrDataDirRefused: in use, or of another broker or cluster.
 func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h *Host, err error) {
 	lock, err := LockFolder(cfg.Dir)
 	if err != nil {
@@ -236,7 +236,7 @@ func (h *Host) shardConfig(shard uint64, alone, nonVoting bool) config.Config {
 }
 
 // Start starts this broker's replica of a group. A replica that this folder has never held is made from nothing only if mayFound,
-// and by joining only while it is not complete; else storage.ErrFolderRefused: it once had a vote and state, and an empty one would
+// and by joining only while it is not complete; else storage.ErrDataDirRefused: it once had a vote and state, and an empty one would
 // forget both.
 func (h *Host) Start(shard uint64, mayFound, alone bool, machine sm.CreateConcurrentStateMachineFunc) error {
 	var members map[uint64]dragonboat.Target

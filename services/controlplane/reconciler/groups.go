@@ -9,7 +9,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/watch"
 )
 
-// groups is what the membership loop knows of the groups. Its lock is never held over I/O.
+// groups caches the membership of the Raft groups. Its lock is never held during I/O.
 type groups struct {
 	wake watch.Signal
 
@@ -18,17 +18,17 @@ type groups struct {
 }
 
 type groupView struct {
-	dirty           bool // members must be asked for
+	dirty           bool // members must be reread
 	members         voters.Members
 	waits           string
 	since           time.Time // of the last change of members or leader
 	changed         time.Time // when the present members were first seen
-	read            time.Time // when the members were asked for last
-	unreadableSince time.Time // since when nobody tells them; zero: they are known
-	removed         bool      // this broker's replica was taken out
-	hadOtherVoters  bool      // others have voted, too, since this broker's replica began to run
+	read            time.Time // when members was last read
+	unreadableSince time.Time // zero while the membership is readable
+	removed         bool      // the local replica was removed
+	hadOtherVoters  bool      // at some point since the local replica started
 
-	// What a change waits for is looked at again after a pause that grows, or when root has changed.
+	// A blocked change is retried with backoff, or when the root state changes.
 	asked time.Time
 	pause time.Duration
 	root  *root.State
@@ -43,7 +43,7 @@ func (g *groups) markDirty(shard uint64) {
 	g.wake.Fire()
 }
 
-// getOrCreate is the view of a group, made where there was none. The caller holds the lock.
+// getOrCreate returns the view of a group. The caller must hold mu.
 func (g *groups) getOrCreate(shard uint64) *groupView {
 	if g.known == nil {
 		g.known = map[uint64]*groupView{}
@@ -54,7 +54,7 @@ func (g *groups) getOrCreate(shard uint64) *groupView {
 	return g.known[shard]
 }
 
-// getView is what is known of a group; false: its members must be asked for first.
+// getView returns a copy of a group's view, and whether its members are current.
 func (g *groups) getView(shard uint64) (groupView, bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -65,7 +65,7 @@ func (g *groups) getView(shard uint64) (groupView, bool) {
 	return *v, !v.dirty
 }
 
-// clearDirty notes that the members are about to be asked for: a change from here on makes them dirty again.
+// clearDirty is called before reading the members, so that a concurrent change marks them dirty again.
 func (g *groups) clearDirty(shard uint64) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -78,7 +78,7 @@ func (g *groups) updateView(shard uint64, f func(*groupView)) {
 	f(g.getOrCreate(shard))
 }
 
-// listMembers are the members of all groups, as far as they are known.
+// listMembers returns the cached members of all groups.
 func (g *groups) listMembers() map[uint64]voters.Members {
 	g.mu.Lock()
 	defer g.mu.Unlock()

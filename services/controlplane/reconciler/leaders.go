@@ -12,8 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// HandOver gives the leadership of every group that this broker leads to another voter that seems to run, and returns when each is
-// led by another one, or ctx ends. Before Close it spares the others an election. A group without another voter stays as it is.
+// HandOver transfers all of this broker's leaderships to other live voters, and waits for that or for ctx. Before a shutdown, it saves an election. It skips groups without another voter.
 func (rc *Reconciler) HandOver(ctx context.Context) error {
 	ctx, cancel := rc.node.Host().Bounded(ctx)
 	defer cancel()
@@ -42,7 +41,7 @@ func (rc *Reconciler) HandOver(ctx context.Context) error {
 	}
 }
 
-// transferLeadership asks for the transfer of one group. False: there is nobody to take it.
+// transferLeadership requests the transfer of one group. It returns false if there is no candidate.
 func (rc *Reconciler) transferLeadership(ctx context.Context, shard uint64) bool {
 	v, fresh := rc.groups.getView(shard)
 	if !fresh {
@@ -51,7 +50,7 @@ func (rc *Reconciler) transferLeadership(ctx context.Context, shard uint64) bool
 			return true
 		}
 	}
-	// To the one that runs longest: to one that came back a moment ago the others may not have a connection yet.
+	// Prefer the longest-running voter. Peers may not have reconnected to a restarted one yet.
 	var to voters.Replica
 	var since storage.Time
 	st := rc.node.CachedState()
@@ -65,7 +64,7 @@ func (rc *Reconciler) transferLeadership(ctx context.Context, shard uint64) bool
 		return false
 	}
 	if err := rc.node.Host().ChangeMembers(ctx, shard, 0, voters.Change{Kind: voters.Transfer, Replica: to}); err != nil {
-		rc.log.DebugContext(ctx, "a leadership could not be handed over", "group", raft.GroupName(shard), "err", err)
+		rc.log.DebugContext(ctx, "failed to transfer Raft leadership", "group", raft.GroupName(shard), "err", err)
 	}
 	return true
 }
@@ -79,7 +78,7 @@ func (rc *Reconciler) planStepDown(shard uint64, v groupView) voters.Change {
 	}
 	st := rc.node.CachedState()
 	to, ok := PreferredLeader(shard, v.members, st, rc.canLead)
-	if !ok { // it can call nobody, so all others look impaired from here
+	if !ok { // with no working outbound calls, all others look impaired
 		to, ok = PreferredLeader(shard, v.members, st, func(b storage.BrokerID) bool {
 			return b != rc.cfg.Self && rc.isAlive(b)
 		})
@@ -95,8 +94,7 @@ func (rc *Reconciler) canLead(b storage.BrokerID) bool {
 	return rc.isAlive(b) && (rc.deps.Impaired == nil || !rc.deps.Impaired(b))
 }
 
-// planLeaderBalance moves the leadership of a group that has been left in peace for a while to the voter that should have it. If this broker sees fewer of the voters
-// than Raft needs to have come this far, its calls don't reach them: another one is to lead, one after the other until one sees more.
+// planLeaderBalance moves the leadership of a stable group to its preferred voter. If this leader sees less than a majority of the voters, its RPCs must be broken, so it offers the leadership to the other voters in turn.
 func (rc *Reconciler) planLeaderBalance(shard uint64, v groupView, waits string) voters.Change {
 	seen := 0
 	for _, r := range v.members.Voters {
@@ -118,12 +116,11 @@ func (rc *Reconciler) planLeaderBalance(shard uint64, v groupView, waits string)
 	if !ok || to.Broker == rc.cfg.Self {
 		return voters.Change{}
 	}
-	rc.groups.updateView(shard, func(v *groupView) { v.since = time.Now() }) // whether it works or not: once in a while
+	rc.groups.updateView(shard, func(v *groupView) { v.since = time.Now() }) // limits the rate of attempts
 	return voters.Change{Kind: voters.Transfer, Replica: to}
 }
 
-// PreferredLeader is the voter that should lead a group, so that the groups are led from all brokers that vote: the same one by
-// everybody's reckoning, unless it seems down or is about to go.
+// PreferredLeader returns the live, active voter that should lead a group. All brokers compute the same result, which spreads leadership over the voters.
 func PreferredLeader(group uint64, ms voters.Members, st *root.State, alive func(storage.BrokerID) bool) (best voters.Replica, ok bool) {
 	for _, r := range ms.Voters {
 		b, known := st.Broker(r.Broker)

@@ -21,19 +21,17 @@ import (
 const (
 	// stepPause is how long the loop waits after a step that failed.
 	stepPause = 100 * time.Millisecond
-	// reconcileInterval is how often it looks without being woken.
+	// reconcileInterval is how often the loops run without a trigger.
 	reconcileInterval = time.Second
-	// maxProbeDelay is how long what a change waits for is left alone at most.
+	// maxProbeDelay is the longest backoff between probes for a blocked change.
 	maxProbeDelay = 5 * time.Second
 	// readEvery is how often a broker makes sure that it is still a member of a group that another one leads.
 	readEvery = 30 * time.Second
-	// thirdVoterTimeout is how long two voters wait for a third before one of
-	// them gives up its vote.
+	// thirdVoterTimeout is how long two voters wait for a third before one of them is demoted.
 	thirdVoterTimeout = 30 * time.Second
 )
 
-// membershipLoop is the membership loop: for each group that this broker leads it makes one change after the other until all is as it
-// should be. It is level-triggered: every look begins from what is recorded and seen.
+// membershipLoop reconciles all groups after every change, and periodically.
 func (rc *Reconciler) membershipLoop(ctx context.Context) error {
 	rootChanged, done := rc.deps.RootChanged.Wait()
 	defer done()
@@ -60,7 +58,7 @@ func (rc *Reconciler) membershipLoop(ctx context.Context) error {
 	}
 }
 
-// reconcileGroups makes the next step of each group, several groups at a time. True: something is to be tried again soon.
+// reconcileGroups reconciles the groups concurrently, and reports whether a quick retry is needed.
 func (rc *Reconciler) reconcileGroups(ctx context.Context) (again bool) {
 	if rc.node.Boot() == 0 || rc.node.Err() != nil {
 		return false
@@ -85,7 +83,7 @@ func (rc *Reconciler) reconcileGroups(ctx context.Context) (again bool) {
 	return again
 }
 
-// syncLeaders takes over what the library knows of leaders and this broker does not. Its events come late, in any order where a replica begins anew, and once.
+// syncLeaders refreshes the cached leaders from the Raft library. Its events are late, are not repeated, and can be reordered when a replica restarts.
 func (rc *Reconciler) syncLeaders() {
 	for _, r := range rc.node.Replicas() {
 		if leader, known := rc.node.Host().Leader(r.Shard); known && leader != r.Leader {
@@ -94,8 +92,7 @@ func (rc *Reconciler) syncLeaders() {
 	}
 }
 
-// reconcileGroup brings what is known of a group up to date and, where this broker leads it, makes steps until there is none left.
-// False: it did not get that far.
+// reconcileGroup refreshes the view of a group and, on its leader, applies changes until none is left. It returns false if it must be retried.
 func (rc *Reconciler) reconcileGroup(ctx context.Context, r raft.LocalReplica) bool {
 	for ctx.Err() == nil {
 		v, fresh := rc.groups.getView(r.Shard)
@@ -128,13 +125,13 @@ func (rc *Reconciler) reconcileGroup(ctx context.Context, r raft.LocalReplica) b
 			rc.log.DebugContext(ctx, "a change of raft members failed", "group", raft.GroupName(r.Shard), "change", ch.Kind.String(), "broker", ch.Broker, "err", err)
 			rc.groups.updateView(r.Shard, func(v *groupView) {
 				v.dirty = true
-				v.waits = fmt.Sprintf("an answer: %s broker %s", ch.Kind, ch.Broker)
+				v.waits = fmt.Sprintf("a response: %s broker %s", ch.Kind, ch.Broker)
 			})
 			return false
 		}
 		rc.log.InfoContext(ctx, "raft members changed", "group", raft.GroupName(r.Shard), "change", ch.Kind.String(), "broker", ch.Broker)
 		if ch.Kind == voters.Transfer {
-			return true // the new leader goes on
+			return true // the new leader continues
 		}
 		rc.groups.updateView(r.Shard, func(v *groupView) { v.dirty = true })
 	}
@@ -168,14 +165,14 @@ func (rc *Reconciler) readMembers(ctx context.Context, r raft.LocalReplica) (gro
 	return out, err == nil
 }
 
-// planChange is the next change of a group that this broker leads. Whoever matters for it is asked by name first: what membership says is advice.
+// planChange returns the next membership change of a group led here, or what it is waiting for. Gossip is only a hint, so the members are probed before a voter changes.
 func (rc *Reconciler) planChange(ctx context.Context, r raft.LocalReplica, self voters.Replica, v groupView) (voters.Change, string) {
 	st := rc.node.CachedState()
 	s := rc.buildPlanInput(r, self, st)
 	s.AwaitThird = time.Since(v.changed) < min(thirdVoterTimeout, rc.cfg.ReplaceAfter)
 	ch, waits := voters.Plan(v.members, s)
 	if ch.Kind == voters.Follow || ch.Kind == voters.None && waits == "" {
-		return ch, waits // it changes no vote
+		return ch, waits // no voter is affected
 	}
 	if v.root == st && time.Since(v.asked) < v.pause && v.since.Before(v.asked) {
 		return voters.Change{}, v.waits
@@ -188,7 +185,7 @@ func (rc *Reconciler) planChange(ctx context.Context, r raft.LocalReplica, self 
 			answers++
 		}
 	}
-	if answers <= len(v.members.Voters)/2 { // Raft reaches more of them than this broker's calls do: it must take none for gone
+	if answers <= len(v.members.Voters)/2 { // Raft has a quorum, so the probes are at fault: replace no broker
 		s.Late = func(storage.BrokerID) bool { return false }
 	}
 	ch, waits = voters.Plan(v.members, s)
@@ -204,7 +201,7 @@ func (rc *Reconciler) planChange(ctx context.Context, r raft.LocalReplica, self 
 	return ch, waits
 }
 
-// probeMembers asks all members of a group for their replicas, at once.
+// probeMembers probes the other members concurrently, and returns those that are running.
 func (rc *Reconciler) probeMembers(ctx context.Context, shard uint64, ms voters.Members, st *root.State) map[voters.Replica]bool {
 	ctx, cancel := context.WithTimeout(ctx, raft.MemberAttempt)
 	defer cancel()
@@ -228,7 +225,7 @@ func (rc *Reconciler) probeMembers(ctx context.Context, shard uint64, ms voters.
 	return running
 }
 
-// probeReplica asks a broker for one replica. Only an answer under the boot that is registered counts: a copy of its disk answers, too.
+// probeReplica reports whether a replica is running. It must respond with the registered boot, because a clone would respond too.
 func (rc *Reconciler) probeReplica(ctx context.Context, shard uint64, r voters.Replica, st *root.State) bool {
 	b, known := st.Broker(r.Broker)
 	if rc.deps.Probe == nil {
@@ -236,16 +233,16 @@ func (rc *Reconciler) probeReplica(ctx context.Context, shard uint64, r voters.R
 	}
 	boot, err := rc.deps.Probe(ctx, r.Broker, shard, r.Number)
 	if err != nil {
-		rc.log.DebugContext(ctx, "a replica does not answer", "group", raft.GroupName(shard), "broker", r.Broker, "err", err)
+		rc.log.DebugContext(ctx, "Raft replica probe failed", "group", raft.GroupName(shard), "broker", r.Broker, "err", err)
 		return false
 	}
-	if boot == 0 { // it runs a build that can only say who it is
+	if boot == 0 { // an older version reports only its identity
 		return known && b.Ready() && b.AdvertisedLevel < root.LevelNumbers
 	}
 	return known && boot == b.Boot
 }
 
-// buildPlanInput is what this broker sees of a group that it leads, before anybody is asked.
+// buildPlanInput returns the planner's input from cached state, before any probe.
 func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, st *root.State) voters.Sight {
 	s := voters.Sight{
 		Leader: self, Removed: st.WasRemoved, Numbered: st.Level >= root.LevelNumbers,
@@ -265,7 +262,7 @@ func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, s
 	return s
 }
 
-// canLeaveGroup reports whether a broker that leaves needs a group no more: a vnode names nothing on it; it is in no other group than root.
+// canLeaveGroup reports whether a decommissioning broker can leave a group. It leaves a shard once that lists no replica on it, and the root group last.
 func (rc *Reconciler) canLeaveGroup(r raft.LocalReplica, b storage.BrokerID) bool {
 	if r.Vnode >= 0 {
 		view := rc.node.CachedVnode(uint32(r.Vnode))
@@ -292,8 +289,7 @@ func hasReplicaOn(topics iter.Seq[*metadata.Topic], b storage.BrokerID) bool {
 	return false
 }
 
-// offlineFor is for how long this process has missed a broker: after a start of the whole cluster nobody is late yet, however long it
-// was down.
+// offlineFor returns how long a broker has been offline, capped at this process's uptime, so that a full cluster restart replaces no broker.
 func (rc *Reconciler) offlineFor(b storage.BrokerID) time.Duration {
 	if b == rc.cfg.Self {
 		return 0
@@ -303,7 +299,7 @@ func (rc *Reconciler) offlineFor(b storage.BrokerID) time.Duration {
 
 func (rc *Reconciler) isAlive(b storage.BrokerID) bool { return b == rc.cfg.Self || rc.deps.Alive(b) }
 
-// OnReplicaRemoved is told when a replica of this broker applies its own removal.
+// OnReplicaRemoved must be called when a local replica applies its own removal.
 func (rc *Reconciler) OnReplicaRemoved(shard, replica uint64) {
 	if replica != rc.node.Host().Numbers.Replica(shard).ID() {
 		return // an older one

@@ -17,21 +17,21 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ErrRemoved: this broker was removed from the cluster, as somebody has ordered. Its process has nothing left to do.
+// ErrRemoved means that this broker was decommissioned and removed, so its process can exit.
 var ErrRemoved = errors.New("this broker was removed from the cluster")
 
-// Assignment is what other brokers know of this one's part in the groups.
+// Assignment is a broker's role in the Raft groups, according to its peers.
 type Assignment struct {
-	// Removed: it was removed from the cluster, for ever.
+	// Removed is set if the broker was permanently removed from the cluster.
 	Removed bool
-	// Numbers are those of its present or next replicas by group, as far as the groups have a quorum.
+	// Numbers holds its current or next replica number in each group that has a quorum.
 	Numbers map[uint64]uint32
 }
 
-// Numbers is what another broker is told that asks for itself. It reads all groups anew; those that don't answer are missing.
+// Numbers reads the assignment of another broker. Groups without a quorum are omitted.
 func (rc *Reconciler) Numbers(ctx context.Context, b storage.BrokerID) (Assignment, error) {
 	if err := rc.node.Err(); err != nil {
-		return Assignment{}, fmt.Errorf("tell broker %s its numbers: %w", b, err)
+		return Assignment{}, fmt.Errorf("read the replica numbers of broker %s: %w", b, err)
 	}
 	st := rc.node.CachedState()
 	if st.WasRemoved(b) {
@@ -47,7 +47,7 @@ func (rc *Reconciler) Numbers(ctx context.Context, b storage.BrokerID) (Assignme
 	return out, nil
 }
 
-// ReadAllMembers asks all groups for their members, at once. Those without a quorum are missing.
+// ReadAllMembers reads the members of all groups concurrently. Groups without a quorum are omitted.
 func (rc *Reconciler) ReadAllMembers(ctx context.Context) map[uint64]voters.Members {
 	var mu sync.Mutex
 	var group sync.WaitGroup
@@ -67,11 +67,10 @@ func (rc *Reconciler) ReadAllMembers(ctx context.Context) map[uint64]voters.Memb
 	return out
 }
 
-// Replica answers the leader of a group that asks for this broker's replica: once it has everything that was committed before the question, with the
-// boot of this start. Errors: storage.ErrConflict (this broker runs another one), storage.ErrUnavailable.
+// Replica handles a leader's probe. It returns this broker's boot once the local replica has applied everything committed before the call. Errors: storage.ErrConflict (the replica number differs), storage.ErrUnavailable.
 func (rc *Reconciler) Replica(ctx context.Context, group uint64, number uint32) (storage.Boot, error) {
 	if have := rc.node.Host().Numbers.Number(group); have != number {
-		return 0, fmt.Errorf("replica %d of group %s was asked for, %d runs here: %w", number, raft.GroupName(group), have, storage.ErrConflict)
+		return 0, fmt.Errorf("expected replica %d of group %s, but replica %d is running here: %w", number, raft.GroupName(group), have, storage.ErrConflict)
 	}
 	if _, joining := rc.node.Host().Numbers.Came(group); joining {
 		return 0, fmt.Errorf("replica %d of group %s has not caught up yet: %w", number, raft.GroupName(group), storage.ErrUnavailable)
@@ -82,8 +81,7 @@ func (rc *Reconciler) Replica(ctx context.Context, group uint64, number uint32) 
 	return rc.node.Boot(), nil
 }
 
-// WithRejoin calls f, and beside it looks for replicas of this broker that were taken out of their groups while it was away: f would wait for them in
-// vain.
+// WithRejoin runs the rejoin loop while f runs. Otherwise f could wait forever for a replica that was removed while this broker was offline.
 func (rc *Reconciler) WithRejoin(ctx context.Context, f func(ctx context.Context) error) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -94,8 +92,7 @@ func (rc *Reconciler) WithRejoin(ctx context.Context, f func(ctx context.Context
 	return f(ctx)
 }
 
-// rejoinLoop starts the next replica of this broker in each group that has taken the present one out, until ctx ends. That happens while the broker is
-// away for long, and when its vote goes to another one.
+// rejoinLoop replaces local replicas that their groups have removed, until ctx is done. That happens after a long outage, and when a voter is demoted.
 func (rc *Reconciler) rejoinLoop(ctx context.Context) {
 	woken, done := rc.groups.wake.Wait()
 	defer done()
@@ -121,11 +118,10 @@ func (rc *Reconciler) rejoinLoop(ctx context.Context) {
 }
 
 func (rc *Reconciler) stopAsRemoved() {
-	rc.node.Stop(fmt.Errorf("broker %s: %w: %w", rc.cfg.Self, ErrRemoved, storage.ErrUnavailable)) // whoever still calls it is to go to another one
+	rc.node.Stop(fmt.Errorf("broker %s: %w: %w", rc.cfg.Self, ErrRemoved, storage.ErrUnavailable)) // makes clients retry elsewhere
 }
 
-// listDetachedGroups are the groups that seem to do without this broker: its replica has learned that it is out, has not caught up yet, or has heard of no leader for
-// a while.
+// listDetachedGroups returns the groups whose local replica was removed, has not caught up, or has long had no leader.
 func (rc *Reconciler) listDetachedGroups() (out []uint64) {
 	patience := 3 * rc.cfg.ElectionTimeout
 	for _, r := range rc.node.Replicas() {
@@ -139,7 +135,7 @@ func (rc *Reconciler) listDetachedGroups() (out []uint64) {
 	return out
 }
 
-// rejoinGroups asks the other brokers for this one's numbers in some groups, and moves on to those that are higher. One call at a time does anything.
+// rejoinGroups asks the peers for this broker's replica numbers, and replaces outdated replicas. A concurrent call does nothing.
 func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 	if !rc.seeking.CompareAndSwap(false, true) {
 		return
@@ -154,7 +150,7 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 	if rc.deps.Ask != nil && time.Since(rc.askedAt) > rc.askWait {
 		told, err := rc.deps.Ask(ctx)
 		if err != nil {
-			rc.log.DebugContext(ctx, "nobody tells this broker its part in the metadata groups", "err", err)
+			rc.log.DebugContext(ctx, "failed to fetch this broker's Raft replica numbers", "err", err)
 		}
 		if told.Removed {
 			rc.stopAsRemoved()
@@ -170,14 +166,14 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 		rc.askWait = backoff.After(rc.askWait)
 	}
 	if err := rc.replaceReplicas(ctx, next); err != nil && ctx.Err() == nil {
-		rc.log.WarnContext(ctx, "the next replica of a metadata group is not started; trying again", "err", err)
+		rc.log.WarnContext(ctx, "failed to start a new Raft replica; will retry", "err", err)
 	}
 	if err := rc.markCaughtUp(ctx, groups); err != nil && ctx.Err() == nil {
-		rc.log.WarnContext(ctx, "a replica of a metadata group is not complete; trying again", "err", err)
+		rc.log.WarnContext(ctx, "failed to mark a Raft replica as caught up; will retry", "err", err)
 	}
 }
 
-// replaceReplicas ends replicas and starts the next ones.
+// replaceReplicas stops the old replicas and starts their successors.
 func (rc *Reconciler) replaceReplicas(ctx context.Context, next map[uint64]raft.Numbered) error {
 	if len(next) == 0 {
 		return nil
@@ -186,7 +182,7 @@ func (rc *Reconciler) replaceReplicas(ctx context.Context, next map[uint64]raft.
 	for shard := range next {
 		old[shard] = rc.node.Host().Numbers.Replica(shard)
 	}
-	if err := rc.node.Host().Numbers.Put(next); err != nil { // first: a crash from here on finds replicas that may be made
+	if err := rc.node.Host().Numbers.Put(next); err != nil { // first, so that a start after a crash may create the new replicas
 		return err
 	}
 	rc.askWait = 0
@@ -201,28 +197,25 @@ func (rc *Reconciler) replaceReplicas(ctx context.Context, next map[uint64]raft.
 			if err := rc.node.Host().Leave(ctx, shard, was); err != nil {
 				return err
 			}
-			rc.log.InfoContext(ctx, "this broker goes on in a metadata group with a new replica", "group", raft.GroupName(shard), "number", next[shard].Number)
+			rc.log.InfoContext(ctx, "rejoining a metadata group with a new replica", "group", raft.GroupName(shard), "number", next[shard].Number)
 			return rc.startReplica(shard)
 		})
 	}
 	return g.Wait()
 }
 
-// startReplica starts a replica that is there, or is made by the others.
+// startReplica starts an existing replica, or an empty one that the leader will fill.
 func (rc *Reconciler) startReplica(shard uint64) error {
 	return rc.node.Host().Start(shard, false, false, rc.node.MachineOf(shard))
 }
 
-// restartSoleVoter starts this broker's replica of a group anew once it is the only one left that votes. A linearizable read that waited for the other voters when the last
-// of them was taken out waits for ever, and while one waits, the library's leader sends heartbeats to voters only: followers that come later would never
-// hear of it. A replica that begins again has no such read. Until it has everything, everybody reads on what was shown before. It does not wait for seek, which may be busy for
-// long: that exchanges only replicas that were taken out.
+// restartSoleVoter restarts the local replica once it has become the only voter. A linearizable read that was pending when the last other voter left never completes, and meanwhile the library sends heartbeats only to voters, so new followers would never hear from the leader. A restart drops that read. Cached reads keep the old state until the replica has caught up. This need not wait for rejoinGroups, which touches only removed replicas.
 func (rc *Reconciler) restartSoleVoter(ctx context.Context, shard uint64) bool {
 	rc.rejoining.Store(shard, true)
 	rc.node.SetLeader(shard, 0)
 	if err := rc.node.Host().Restart(ctx, shard, rc.node.MachineOf(shard)); err != nil {
 		if ctx.Err() == nil {
-			rc.node.Stop(fmt.Errorf("group %s: %w", raft.GroupName(shard), err)) // without its only voter the group is no more; the next start of the process has it
+			rc.node.Stop(fmt.Errorf("group %s: %w", raft.GroupName(shard), err)) // only a process restart can bring the group back
 		}
 		return false
 	}
@@ -241,7 +234,7 @@ func (rc *Reconciler) restartSoleVoter(ctx context.Context, shard uint64) bool {
 	return true
 }
 
-// markCaughtUp completes replicas that have everything: from here on they may vote, and are never made anew.
+// markCaughtUp durably marks the new replicas that have caught up. They may then vote, and are never recreated empty.
 func (rc *Reconciler) markCaughtUp(ctx context.Context, groups []uint64) error {
 	var mu sync.Mutex
 	var group sync.WaitGroup
@@ -254,7 +247,7 @@ func (rc *Reconciler) markCaughtUp(ctx context.Context, groups []uint64) error {
 		group.Go(func() {
 			ctx, cancel := context.WithTimeout(ctx, raft.MemberAttempt)
 			defer cancel()
-			if !rc.node.Host().Running(shard) { // a start that was cut off
+			if !rc.node.Host().Running(shard) { // its start was interrupted
 				if err := rc.startReplica(shard); err != nil {
 					return
 				}
@@ -281,7 +274,7 @@ func (rc *Reconciler) markCaughtUp(ctx context.Context, groups []uint64) error {
 	return nil
 }
 
-// RefreshSnapshots makes new snapshots of groups whose last one was written while the folder lay elsewhere, as far as it can be done now.
+// RefreshSnapshots tries to replace the snapshots that were taken before the Raft directory was moved.
 func (rc *Reconciler) RefreshSnapshots(ctx context.Context) {
 	for _, r := range rc.node.Replicas() {
 		if rc.node.Host().SnapshotAt(r.Shard) == "" {
@@ -291,7 +284,7 @@ func (rc *Reconciler) RefreshSnapshots(ctx context.Context) {
 		err := rc.node.Host().KeepSnapshot(ctx, r.Shard)
 		cancel()
 		if err != nil {
-			rc.log.DebugContext(ctx, "a moved folder has an old snapshot", "err", err)
+			rc.log.DebugContext(ctx, "failed to refresh a snapshot after the Raft directory was moved", "err", err)
 		}
 	}
 }

@@ -12,11 +12,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Recovered groups go on under this broker's next number: their state is exported, and imported with it as the only member. Should the other brokers come back
-// with their old folders, they call for the replica that was there before, and the two histories never meet.
+// A recovered group is exported and then imported under this broker's next replica number, as its only member. If lost brokers return with their old directories, they address the old replica, so the two histories never mix.
 //
-// A group whose voters are all lost begins with that, from what this broker has applied as a follower: an empty stand-in could win an election against a replica
-// that may not stand.
+// A group that has lost all voters goes through this step first, from the state applied here as a follower. Otherwise an empty stand-in could win the election, in which a non-voting replica cannot run.
 
 func (s *survivor) exportDir(group string) string {
 	return filepath.Join(s.cfg.Dir, "exported", group)
@@ -28,7 +26,7 @@ func (s *survivor) mustRecoverAsFollower(shard uint64) (bool, error) {
 	return left == 0 && s.chooseRecoverer(votes) == s.cfg.ID.Broker, err
 }
 
-// exportGroups exports the groups that are to be, and returns their names.
+// exportGroups exports the selected groups and returns their names.
 func (s *survivor) exportGroups(ctx context.Context, toBe func(shard uint64) (bool, error)) (names []string, err error) {
 	for _, r := range s.node.Replicas() {
 		if is, err := toBe(r.Shard); err != nil {
@@ -85,7 +83,7 @@ func (s *survivor) importGroups(names []string) error {
 		}
 	}
 	if len(next) != len(names) {
-		return fmt.Errorf("%d of %d groups were exported whole", len(next), len(names))
+		return fmt.Errorf("only %d of %d groups were exported completely", len(next), len(names))
 	}
 	if err := h.Numbers.Put(next); err != nil {
 		return err

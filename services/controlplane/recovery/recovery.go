@@ -56,24 +56,22 @@ type Node interface {
 	Close() error
 }
 
-// Request is what an operator has said.
+// Request holds the operator's input to a recovery.
 type Request struct {
 	// Lost are the brokers whose disks are lost; nil: all others.
 	Lost []storage.BrokerID
 	// Boot has been raised and synced on this broker's disk, as for a start.
 	Boot storage.Boot
-	// Decide is asked with what the recovery has come to. Without its consent nothing is changed.
+	// Decide receives the plan. Nothing changes unless it returns true.
 	Decide func(Report) bool
 	// Rebuild is called after consent, and returns the state from which the
 	// recovered groups restart. Root is ignored unless it is recovered here.
 	Rebuild func(Report) (Metadata, error)
 }
 
-// Run makes a stopped broker the only voter of its metadata groups that have lost their quorum for good, because the disks of others are
-// lost. It keeps the whole Raft log, so nothing that this broker ever held is missing afterwards.
+// Run makes a stopped broker the only voter of the groups that have permanently lost their quorum. It keeps every entry of this broker's Raft logs.
 //
-// It works on a copy of the folder, which takes the folder's place in one step once all is done and agreed to. Errors: storage.ErrFolderRefused (in use, not a member's, or nothing there to recover), storage.ErrConflict (with what stands against it),
-// storage.ErrUnavailable, and of the disk.
+// Errors: storage.ErrDataDirRefused (the directory is in use, foreign or empty), storage.ErrConflict with the obstacle, storage.ErrUnavailable, and disk errors.
 func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report, err error) {
 	lock, err := raft.LockFolder(cfg.Dir)
 	if err != nil {
@@ -93,7 +91,7 @@ func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report,
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(copied)) }()
 	cfg.Dir, cfg.Address, cfg.Advertise, cfg.ElectionTimeout = copied, "127.0.0.1:0", "", recoverElection
-	cfg.SnapshotEntries = math.MaxInt32 // it would be recorded where the copy lies
+	cfg.SnapshotEntries = math.MaxInt32 // a snapshot would record the path of the copy
 	out, err = recoverCopy(ctx, cfg, deps, order)
 	if errors.Is(err, errDeclined) {
 		return out, nil
@@ -109,10 +107,10 @@ func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report,
 
 var errDeclined = errors.New("the recovery was declined")
 
-// recoverElection is short: all who vote are in this process.
+// recoverElection is a short election timeout, because all voters are in this process.
 const recoverElection = 300 * time.Millisecond
 
-// survivor is a broker's part in the metadata, among stand-ins for those that are lost.
+// survivor runs the surviving broker's replicas, with stand-ins for the other voters.
 type survivor struct {
 	node      Node
 	cfg       Config
@@ -122,10 +120,10 @@ type survivor struct {
 	boot      storage.Boot
 	root      bool     // root's group is recovered here
 	recovered []uint64 // groups that are recovered here
-	tempPaths []string // paths that are there for the recovery alone, in the order in which they were made
+	tempPaths []string // to remove afterwards, in creation order
 }
 
-// openSurvivor opens the copy and starts what is in it.
+// openSurvivor opens the copied directory and starts its replicas.
 func openSurvivor(ctx context.Context, cfg Config, deps Deps, order Request) (s *survivor, err error) {
 	book := &raft.LocalBook{}
 	deps.Addresses, deps.TLS = book, nil
@@ -153,7 +151,7 @@ func (s *survivor) close() error {
 	return err
 }
 
-// linkMovedSnapshot makes the path of a snapshot that was written where the folder lay before lead to this copy, for as long as the recovery takes.
+// linkMovedSnapshot temporarily links the Raft directory's former location to the copy, so that an old snapshot path resolves.
 func (s *survivor) linkMovedSnapshot(snapshot string) error {
 	was := snapshot
 	for range 5 { // number of the cluster, part, replica, snapshot, file
@@ -167,17 +165,17 @@ func (s *survivor) linkMovedSnapshot(snapshot string) error {
 	}
 	slices.Reverse(s.tempPaths)
 	if len(s.tempPaths) == 0 {
-		return fmt.Errorf("the folder was moved here from %s, where something else lies: move that away for the recovery: %w", was, storage.ErrConflict)
+		return fmt.Errorf("the Raft directory was moved from %s, which is now in use: free that path for the recovery: %w", was, storage.ErrConflict)
 	}
 	if err := os.MkdirAll(filepath.Dir(was), 0o750); err != nil {
-		return fmt.Errorf("the folder was moved here from %s, where it must be found for the recovery: %w", was, err)
+		return fmt.Errorf("the Raft directory was moved from %s, and the recovery cannot create a link there: %w", was, err)
 	}
 	return os.Symlink(filepath.Join(s.cfg.Dir, s.node.Host().Hostname), was)
 }
 
 func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out Report, err error) {
 	if slices.Contains(order.Lost, cfg.ID.Broker) {
-		return out, fmt.Errorf("broker %s is this one: name those whose disks are lost: %w", cfg.ID.Broker, storage.ErrInvalid)
+		return out, fmt.Errorf("broker %s is this broker: list only brokers whose disks are lost: %w", cfg.ID.Broker, storage.ErrInvalid)
 	}
 	s, err := openSurvivor(ctx, cfg, deps, order)
 	if err != nil {
@@ -210,7 +208,7 @@ func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out
 		return out, err
 	}
 	if order.Lost == nil && len(s.out.Elsewhere) > 0 {
-		return out, fmt.Errorf("other brokers have votes that this one has not: name the brokers whose disks are lost, as those that are not named may be left: %w", storage.ErrInvalid)
+		return out, fmt.Errorf("some metadata groups have voters only on other brokers, which may have survived: list the brokers whose disks are lost: %w", storage.ErrInvalid)
 	}
 	if err := s.declareBrokersLost(ctx); err != nil {
 		return out, err
@@ -255,17 +253,17 @@ func (s *survivor) startAll(ctx context.Context) error {
 	}
 	ctx, cancel := s.node.Host().Bounded(ctx)
 	defer cancel()
-	for !s.isRootReplayed() { // what this broker has applied comes back by itself
+	for !s.isRootReplayed() {
 		if !raft.Pause(ctx, storage.ErrUnavailable) {
-			return fmt.Errorf("root's log does not come back: %w", storage.ErrUnavailable)
+			return fmt.Errorf("timed out replaying the root group's log: %w", storage.ErrUnavailable)
 		}
 	}
 	for _, vnode := range s.node.Vnodes() {
 		if err := s.node.Start(raft.VnodeShard + uint64(vnode)); err != nil {
-			return fmt.Errorf("start vnode %d: %w", vnode, err)
+			return fmt.Errorf("start metadata shard %d: %w", vnode, err)
 		}
 	}
-	for _, r := range s.node.Replicas() { // what stands in needs the last snapshot, from the folder that this is a copy of or from here
+	for _, r := range s.node.Replicas() { // stand-ins need the last snapshot, from the original directory or the copy
 		if _, err := os.Stat(s.node.Host().SnapshotAt(r.Shard)); err == nil {
 			continue
 		}
@@ -280,10 +278,10 @@ func (s *survivor) startAll(ctx context.Context) error {
 	return nil
 }
 
-// isRootReplayed reports whether root's state is there again, with the groups that follow from it: they are published a moment later.
+// isRootReplayed reports whether the shards are known. They are published shortly after the root state.
 func (s *survivor) isRootReplayed() bool { return len(s.node.Vnodes()) > 0 }
 
-// listVoters are the voters of a group, and how many of them are left.
+// listVoters returns the voters of a group and the number that survived.
 func (s *survivor) listVoters(shard uint64) (all []voters.Replica, left int, err error) {
 	log, err := s.node.Host().Committed(shard)
 	if err != nil {
@@ -297,8 +295,7 @@ func (s *survivor) listVoters(shard uint64) (all []voters.Replica, left int, err
 	return log.Voters, left, nil
 }
 
-// chooseRecoverer is the broker that recovers a group: the first of its voters that are left, or of all brokers that are. So each comes to the same, if all are told of
-// the same losses.
+// chooseRecoverer returns the broker that recovers a group: its first surviving voter, or else the first surviving broker. All brokers agree on it, given the same list of losses.
 func (s *survivor) chooseRecoverer(votes []voters.Replica) storage.BrokerID {
 	for _, v := range votes {
 		if !s.lost(v.Broker) {
@@ -354,13 +351,13 @@ func (s *survivor) recoverGroups(ctx context.Context) error {
 		return err
 	}
 	if s.out.Recovered == 0 {
-		return fmt.Errorf("no metadata group can be recovered here: %d have a quorum of the brokers that are left, in %d only others have votes: %w", len(s.out.Quorum),
+		return fmt.Errorf("no metadata group can be recovered here: %d still have a quorum, and %d must be recovered on another broker: %w", len(s.out.Quorum),
 			len(s.out.Elsewhere), storage.ErrConflict)
 	}
 	return nil
 }
 
-// takeOver leads a group with the help of stand-ins, and takes all other voters out.
+// takeOver wins the leadership of a group with the stand-ins' votes, and removes all other voters.
 func (s *survivor) takeOver(ctx context.Context, shard uint64) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
@@ -380,12 +377,12 @@ func (s *survivor) takeOver(ctx context.Context, shard uint64) error {
 			}
 		}
 		if !raft.Pause(ctx, err) {
-			return fmt.Errorf("it finds no leader among this broker and stand-ins: %w: %w", storage.ErrUnavailable, errors.Join(err, ctx.Err()))
+			return fmt.Errorf("no leader was elected: %w: %w", storage.ErrUnavailable, errors.Join(err, ctx.Err()))
 		}
 	}
 }
 
-// declareBrokersLost records in root that the lost brokers never come back, so that their folders are refused from then on.
+// declareBrokersLost marks the lost brokers in the root group, so that their data directories are refused from now on.
 func (s *survivor) declareBrokersLost(ctx context.Context) error {
 	if !s.root {
 		return nil
@@ -412,14 +409,14 @@ func (s *survivor) declareBrokersLost(ctx context.Context) error {
 	return s.node.Apply(ctx, give)
 }
 
-// raiseFeatureLevel raises the level of a cluster in which the lost brokers stand against it: they are on record with an older build that they will never run again.
+// raiseFeatureLevel raises the feature level even though the lost brokers are registered with an older version.
 func (s *survivor) raiseFeatureLevel(ctx context.Context, st *root.State, to storage.Level) error {
 	for _, b := range st.Brokers {
 		if b.AdvertisedLevel >= to {
 			continue
 		}
 		if !s.lost(b.ID) && b.ID != s.cfg.ID.Broker {
-			return fmt.Errorf("the cluster is at level %d, and broker %s, which is left, has not run a version that has level %d: start it with this one first: %w", st.Level, b.ID,
+			return fmt.Errorf("the cluster is at feature level %d, and surviving broker %s has not run a version with level %d: start it with this version first: %w", st.Level, b.ID,
 				to, storage.ErrConflict)
 		}
 		nonce, err := s.node.NewNonce()
@@ -433,7 +430,7 @@ func (s *survivor) raiseFeatureLevel(ctx context.Context, st *root.State, to sto
 		err = s.node.Apply(ctx, &root.RegisterBroker{ID: b.ID, Boot: boot, JournalGroup: b.JournalGroup, Nonce: nonce, Addresses: b.Addresses, Attributes: b.Attributes,
 			AdvertisedLevel: to, Time: b.RegisterTime})
 		if err != nil {
-			return fmt.Errorf("raise the level: %w", err)
+			return fmt.Errorf("raise the feature level: %w", err)
 		}
 	}
 	return s.node.RaiseLevel(ctx, to)

@@ -10,25 +10,22 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Report is what is left of a cluster whose metadata groups have lost their quorum, as one broker that was left holds it.
+// Report describes a recovery from the point of view of one surviving broker.
 type Report struct {
 	Cluster storage.ClusterID
 	Broker  storage.BrokerID
 	// GivenUp are the brokers whose disks are lost; Left are the others, this one included.
 	GivenUp, Left []root.Broker
-	// Term and Entry are where this broker's log of root ends. Of two brokers that are left, the one with the higher term, then entry, knows more.
+	// Term and Entry are the end of this broker's root log. The survivor with the highest term, and then entry, is the most current.
 	Term, Entry uint64
-	// Recovered counts the groups of which this broker is the only voter afterwards. Quorum are those that the brokers that are left can run without this,
-	// Elsewhere those in which only others have votes. Of Followed no voter was left: they go on from what this broker had applied as a follower, and a command
-	// that was answered last may be missing. Groups are named as in the cluster's status.
+	// Recovered counts the groups in which this broker becomes the only voter. Quorum lists those that need no recovery, and Elsewhere those that another broker must recover. Followed lists those that lost all voters: they continue from this broker's non-voting replica, and may lack the last acknowledged commands. The names are those of the cluster status.
 	Recovered                   int
 	Quorum, Elsewhere, Followed []string
 	// Topics counts those that this broker knows.
 	Topics int
-	// Short are segments that took records and have too few replicas left to tell where they end; Lost are closed ones of which nobody is left that holds a
-	// copy, nor an object.
+	// Short lists the open segments with too few surviving replicas to determine their end. Lost lists the sealed segments with no surviving replica or object.
 	Short, Lost []Affected
-	// Backup is where the folder lies as it was before.
+	// Backup is the path of the original Raft directory.
 	Backup string
 	// Metadata is this broker's state before Request.Rebuild.
 	Metadata Metadata
@@ -40,13 +37,13 @@ type Metadata struct {
 	Vnodes map[uint32]*metadata.View
 }
 
-// Affected is a segment that a loss of disks has hurt.
+// Affected identifies a segment that has lost replicas.
 type Affected struct {
 	Topic   string
 	Segment storage.SegmentID
 }
 
-// buildReport finds out what the loss has hurt.
+// buildReport fills in the surviving brokers, the metadata and the affected segments.
 func (s *survivor) buildReport(ctx context.Context) error {
 	st := s.node.CachedState()
 	s.out.Cluster, s.out.Broker = st.Cluster, s.cfg.ID.Broker

@@ -1,6 +1,6 @@
-// Package autosplit notices which ranges get more than their policy wants a range to have, and would be better off as two. history.go decides that, from the traffic alone.
+// Package autosplit detects ranges whose write rate exceeds their policy's threshold and that would benefit from a split.
 //
-// Run owns the only goroutine. Nothing survives a restart, or a move of the range to another broker: then the time of observation begins anew.
+// Run owns the only goroutine. The observation period starts over after a restart or a change of primary.
 package autosplit
 
 import (
@@ -11,33 +11,33 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Deps are the collaborators of a Growth.
+// Deps are the collaborators of a Splitter.
 type Deps struct {
-	// Traffic is what came into the own ranges since the last call: see replica.Service.
+	// Traffic returns the traffic per range since the last call. See replica.Service.Traffic.
 	Traffic func(busy map[storage.RangeID]bool) map[storage.RangeID]replica.Traffic
-	// Rates are those of a topic's policy.
+	// Rates returns the split thresholds of a topic.
 	Rates func(storage.TopicUID) Rates
-	// Split is told of a range that is to be split. It must not block.
+	// Split requests the split of a range. It must not block.
 	Split func(storage.RangeID)
 	Now   func() time.Time
 }
 
-// Splitter looks after the ranges that one broker is the primary of.
+// Splitter watches the ranges that this broker is the primary of.
 type Splitter struct {
 	after time.Duration
 	deps  Deps
 	busy  map[storage.RangeID]*history
 }
 
-// New returns a Growth that has ranges split which were busy for a time.
+// New returns a Splitter that splits a range once it has been busy for the period after.
 func New(after time.Duration, deps Deps) *Splitter {
 	return &Splitter{after: after, deps: deps, busy: map[storage.RangeID]*history{}}
 }
 
-// samplesPerPeriod is how often the traffic is read in the time that a range must be busy.
+// samplesPerPeriod is the number of traffic samples per observation period.
 const samplesPerPeriod = 60
 
-// Run looks until ctx ends.
+// Run samples the traffic until ctx is done.
 func (g *Splitter) Run(ctx context.Context) {
 	tick := time.NewTicker(max(g.after/samplesPerPeriod, time.Millisecond))
 	defer tick.Stop()
@@ -54,7 +54,7 @@ func (g *Splitter) Run(ctx context.Context) {
 	}
 }
 
-// sampleTraffic takes in the traffic since the last look.
+// sampleTraffic processes the traffic since the last sample, and requests the splits that are due.
 func (g *Splitter) sampleTraffic(took time.Duration) {
 	busy := make(map[storage.RangeID]bool, len(g.busy))
 	for id := range g.busy {

@@ -7,26 +7,25 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// Rates are what a range may get each second before it is split.
+// Rates are the per-second thresholds above which a range is split.
 type Rates struct {
 	Bytes, Records tiering.Limit[uint64]
 }
 
 const (
-	// windows is into how many parts the time is cut for which a range must be busy. It must be so in each: a burst of less than that is none of a range that is too small.
+	// windows is the number of windows per observation period. A range must be busy in all of them, so that a burst causes no split.
 	windows = 6
-	// maxSkewRatio is which part of the traffic the colder half must have at least: one in so many. A split of a range whose traffic is for one key would leave that one as busy as before,
-	// and again, and again.
+	// maxSkewRatio requires the colder half to get at least 1/maxSkewRatio of the traffic. A range with one hot key would otherwise be split repeatedly without effect.
 	maxSkewRatio = 5
 )
 
-// history is what came into a range since it has been busy.
+// history is the traffic of a range since it became busy.
 type history struct {
-	whole, last sample // the windows that are over, and the one that has begun
-	busy        int    // windows that are over, each above a rate
+	whole, last sample // the completed windows, and the current one
+	busy        int    // number of completed windows, all above a threshold
 }
 
-// sample is the traffic of a while.
+// sample is the traffic over a duration.
 type sample struct {
 	replica.Traffic
 	took time.Duration
@@ -36,8 +35,7 @@ func (p sample) plus(t replica.Traffic, took time.Duration) sample {
 	return sample{p.Plus(t), p.took + took}
 }
 
-// addSample takes in the traffic of a while. over: the range has not been busy for long enough, or has been. Then it is to be split if its halves can share the traffic. In
-// either case the time begins anew.
+// addSample adds traffic to the history. over means that the observation has ended. split means that the range was busy throughout and its halves would share the load.
 func (h *history) addSample(t replica.Traffic, took, after time.Duration, r Rates) (split, over bool) {
 	h.last = h.last.plus(t, took)
 	if h.last.took < after/windows {
@@ -54,7 +52,7 @@ func (h *history) addSample(t replica.Traffic, took, after time.Duration, r Rate
 	return exceedsRate(r.Bytes, w.Bytes, w.took) && isBalanced(w.Bytes) || exceedsRate(r.Records, w.Records, w.took) && isBalanced(w.Records), true
 }
 
-// exceededBy reports whether traffic was above a rate.
+// exceededBy reports whether the traffic is above either threshold.
 func (r Rates) exceededBy(t replica.Traffic, took time.Duration) bool {
 	return exceedsRate(r.Bytes, t.Bytes, took) || exceedsRate(r.Records, t.Records, took)
 }

@@ -1,7 +1,6 @@
-// Package sealqueue admits a bounded number of passes at a time. Ranges that somebody reads or writes come first. Those that were blocked come last, for they may be blocked
-// again. A pass that only waits for a broker leaves its place.
+// Package sealqueue limits the number of concurrent seals. Ranges with waiting clients go first. Retries of blocked seals go last, because they may block again. A seal releases its slot while it waits for a broker.
 //
-// It starts no goroutine. Its lock is held for no longer than it takes to change the lines.
+// The package starts no goroutines and holds no lock while waiting.
 package sealqueue
 
 import (
@@ -12,11 +11,11 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Queue is where passes wait. Its methods are safe for concurrent use.
+// Queue is a semaphore with priorities. It is safe for concurrent use.
 type Queue struct {
 	mu      sync.Mutex
 	free    int
-	waiting [3][]*waiter // wanted, others, blocked before
+	waiting [3][]*waiter // by priority
 	wanted  map[storage.RangeID]bool
 }
 
@@ -31,12 +30,12 @@ type waiter struct {
 	admitted chan struct{}
 }
 
-// New returns a desk with so many places.
+// New returns a queue with the given number of slots.
 func New(places int) *Queue {
 	return &Queue{free: places, wanted: map[storage.RangeID]bool{}}
 }
 
-// Acquire waits for a place. again: the pass was blocked.
+// Acquire waits for a slot. again marks the retry of a blocked seal.
 func (d *Queue) Acquire(ctx context.Context, id storage.RangeID, again bool) error {
 	d.mu.Lock()
 	if d.free > 0 {
@@ -73,7 +72,7 @@ func (d *Queue) Acquire(ctx context.Context, id storage.RangeID, again bool) err
 	return ctx.Err()
 }
 
-// Release gives a place back.
+// Release frees a slot.
 func (d *Queue) Release() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -87,7 +86,7 @@ func (d *Queue) Release() {
 	d.free++
 }
 
-// Prioritize has the pass over a range come before those that nobody waits for.
+// Prioritize moves the seal of a range ahead of those that no client is waiting for.
 func (d *Queue) Prioritize(id storage.RangeID) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -100,7 +99,7 @@ func (d *Queue) Prioritize(id storage.RangeID) {
 	})
 }
 
-// ClearPriority forgets that a range was waited for.
+// ClearPriority undoes Prioritize for later seals.
 func (d *Queue) ClearPriority(id storage.RangeID) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -18,31 +18,29 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// Assembled is what all copies of a sealed segment and its object hold together.
+// Assembled is the data that can be recovered by combining all replicas of a sealed segment and its object.
 type Assembled struct {
-	// Recorded is how far whole batches go, those in Lost included.
+	// Recorded is the extent of that data, including the placeholders for Lost.
 	rangelog.Recorded
-	// Lost are the places before that end at which nobody has one that verifies, with those that are on record as lost.
+	// Lost lists the gaps within that extent, both newly found and already in the metadata.
 	Lost []metadata.LostPlace
-	// Unreachable are brokers that did not answer and may hold more.
+	// Unreachable lists the brokers that did not respond and may hold more.
 	Unreachable []storage.BrokerID
 }
 
-// Assemble reads a sealed segment from all its copies and its object together, each batch from one in which it verifies, and says what they hold, at most to what
-// the record says is left. Copies rot in different places: what no single one holds whole they may hold together. Errors:
-// storage.ErrUnavailable, if its object is needed and cannot be asked now.
+// Assemble reads each batch of a sealed segment from any source in which it is valid, up to the end in the metadata. Replicas are usually corrupt in different places, so together they may be complete. It returns storage.ErrUnavailable if the object is needed but unreadable.
 func (c *Copies) Assemble(ctx context.Context, seg *metadata.Segment) (Assembled, error) {
 	return c.assemble(ctx, seg, nil)
 }
 
-// assemble is Assemble, which also writes what it reads to w, if that is not nil. Then it ends at the first place that is lost and not on record as that.
+// assemble implements Assemble. If w is not nil, it also writes the data there, and stops at the first gap that is not in the metadata.
 func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.WriterAt) (have Assembled, err error) {
 	limit, size, _ := seg.Remaining()
 	have.End = storage.EndBefore(seg.Base)
 	from := c.openSources(ctx, seg)
 	defer func() { have.Unreachable = from.unreachable }()
 	h, raw, err := from.readHeader()
-	if at := 0; w == nil && errors.Is(err, storage.ErrCorrupt) { // its records are there without it, and are read from the object
+	if at := 0; w == nil && errors.Is(err, storage.ErrCorrupt) { // the records are readable from the object without the header
 		if at, err = from.findFirstBatch(err); err == nil {
 			h, raw = segment.Header{Base: seg.Base}, make([]byte, at)
 		}
@@ -91,25 +89,25 @@ func tallyBatches(t *segment.Tally, batches []reader.Batch, w io.WriterAt) error
 	return nil
 }
 
-// sources are the ways to the bytes of a sealed segment's file: its copies, then its object. All are the same file up to its footer.
+// sources reads a segment file from its replicas, and then from its object. All are identical up to the footer.
 type sources struct {
 	ctx         context.Context //nolint:containedctx // lives for one call of assemble
 	seg         *metadata.Segment
 	copies      []source
-	lost        []metadata.LostPlace // in order: what the record says, and what was found since
+	lost        []metadata.LostPlace // known and newly found gaps, in order
 	unreachable []storage.BrokerID
-	next        intactBatch // behind the last lost place that was found
+	next        intactBatch // the first valid batch after the last gap
 }
 
 type source struct {
 	name string
 	raw  func(pos int64, n int) ([]byte, error)
-	// object: not to be asked now is no proof that it has nothing. Of brokers the coordinator judges who is away, see Assembled.Silent.
+	// object sources fail the whole read when unavailable. Unreachable brokers are reported in Assembled.Unreachable instead.
 	object bool
 	broker storage.BrokerID
 }
 
-// readSource is raw, which notes a broker that does not answer.
+// readSource reads from one source, and records it if it is an unreachable broker.
 func (f *sources) readSource(c source, pos int64, n int) ([]byte, error) {
 	data, err := c.raw(pos, n)
 	if !c.object && errors.Is(err, storage.ErrUnavailable) && !slices.Contains(f.unreachable, c.broker) {
@@ -144,7 +142,7 @@ func (c *Copies) openSources(ctx context.Context, seg *metadata.Segment) *source
 	return out
 }
 
-// readHeader is the header of the segment, from the first source in which it verifies.
+// readHeader returns the segment header from the first source in which it is valid.
 func (f *sources) readHeader() (segment.Header, []byte, error) {
 	var errs []error
 	for _, c := range f.copies {
@@ -161,10 +159,10 @@ func (f *sources) readHeader() (segment.Header, []byte, error) {
 		}
 		errs = append(errs, fmt.Errorf("%s: %w", c.name, err))
 	}
-	return segment.Header{}, nil, fmt.Errorf("header of %s verifies nowhere: %w: %s", f.seg.ID, storage.ErrCorrupt, errors.Join(errs...).Error())
+	return segment.Header{}, nil, fmt.Errorf("no source has a valid header of %s: %w: %s", f.seg.ID, storage.ErrCorrupt, errors.Join(errs...).Error())
 }
 
-// findFirstBatch is where the batches begin, from the first source in which the first one does; else the error is why.
+// findFirstBatch returns the position of the first batch in any source, or the error why.
 func (f *sources) findFirstBatch(why error) (int, error) {
 	for _, c := range f.copies {
 		data, err := f.readSource(c, 0, pageBytes)
@@ -175,7 +173,7 @@ func (f *sources) findFirstBatch(why error) (int, error) {
 	return 0, why
 }
 
-// readRaw reads bytes of a broker's copy as they are.
+// readRaw reads unverified bytes of a broker's replica.
 func (c *Copies) readRaw(ctx context.Context, b storage.BrokerID, id storage.SegmentID, pos int64, n int) (data []byte, err error) {
 	if b == c.deps.Self {
 		data, _, err = c.deps.Store.ReadRaw(id, pos, n)
@@ -188,11 +186,10 @@ func (c *Copies) readRaw(ctx context.Context, b storage.BrokerID, id storage.Seg
 	return data, err
 }
 
-// readBatchesAt returns verified batches from the first source that has those which stand at a position of the file, where the data before end. Nothing before the
-// position is looked at: what has rotted there keeps nobody from what lies behind.
+// readBatchesAt returns the verified batches at a file position from the first source that has them. It reads nothing before pos, so earlier corruption does not matter.
 func (f *sources) readBatchesAt(pos int64, end, limit storage.End) (out []reader.Batch, err error) {
 	next, known := slices.BinarySearchFunc(f.lost, pos, func(p metadata.LostPlace, pos int64) int { return cmp.Compare(p.Pos, pos) })
-	if known { // whatever a copy has there that came back: it is recorded so
+	if known { // an accepted loss is final, even if the data has reappeared
 		return makePlaceholder(f.lost[next])
 	}
 	upto := int64(math.MaxInt64)

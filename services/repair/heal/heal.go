@@ -1,9 +1,8 @@
-// Package heal makes copies of sealed segments whole again.
+// Package heal rebuilds corrupt, truncated or missing replicas of sealed segments.
 //
-// A copy rots, gets shorter, or is missing. Heal brings this broker's own copy back to what is recorded: from another broker's copy, from the segment's object, or from
-// parts of all of them. Assemble says what all of them hold together, for an operator who has to give up the rest.
+// Heal restores the local replica from another broker, from the segment's object, or from parts of all of them. Assemble reports how much is recoverable, for an operator who must accept a loss.
 //
-// It starts no goroutine and keeps no state. A copy is compared with the record before it takes its place, so a crash leaves the old copy or the new one.
+// The package has no goroutines and no state. A new replica is verified against the metadata before it is installed, so a crash leaves either the old or the new one.
 package heal
 
 import (
@@ -24,16 +23,15 @@ const (
 	readTimeout = 5 * time.Second // bounds one read from another broker
 )
 
-// Peer reads the copies of another broker.
+// Peer reads the replicas of another broker.
 type Peer interface {
-	// ReadRaw returns up to n bytes of a copy from pos on, and how many it has. Nothing of it is verified.
+	// ReadRaw returns up to n unverified bytes at pos of a replica, and its total size.
 	ReadRaw(ctx context.Context, id storage.SegmentID, pos int64, n int) (data []byte, total int64, err error)
 }
 
 // Objects opens the objects of segments.
 type Objects interface {
-	// Open opens the object as the file that a copy is, for one goroutine and as long as ctx lives. Nothing of it is verified. storage.ErrCorrupt, also of
-	// ReadAt, is definite; storage.ErrUnavailable says nothing about the object.
+	// Open returns an unverified reader of the object, valid for one goroutine until ctx is done. From Open and ReadAt, storage.ErrCorrupt is final and storage.ErrUnavailable is temporary.
 	Open(ctx context.Context, seg *metadata.Segment) (io.ReaderAt, error)
 }
 
@@ -41,26 +39,26 @@ type Objects interface {
 type Deps struct {
 	Self  storage.BrokerID
 	Store *rangelog.Store
-	// Peer returns the way to another broker, or storage.ErrUnavailable.
+	// Peer returns a client for another broker, or storage.ErrUnavailable.
 	Peer func(storage.BrokerID) (Peer, error)
-	// Objects is nil if there are none.
+	// Objects is nil without tiered storage.
 	Objects Objects
 	Logger  *slog.Logger
 }
 
-// Copies are one broker's copies of sealed segments. Its methods are safe for concurrent use.
+// Copies verifies and rebuilds one broker's replicas of sealed segments. It is safe for concurrent use.
 type Copies struct{ deps Deps }
 
-// New returns the copies of a broker. It does no I/O.
+// New returns a Copies. It does no I/O.
 func New(deps Deps) *Copies { return &Copies{deps} }
 
-// Recorded is what the record of a sealed segment says of its copies, less what was given up.
+// Recorded returns the end, size and digest that a replica of a sealed segment must have, after any accepted loss.
 func Recorded(seg *metadata.Segment) rangelog.Recorded {
 	end, bytes, digest := seg.Remaining()
 	return rangelog.Recorded{End: end, Bytes: int64(bytes), Digest: digest}
 }
 
-// CheckCopy reads the own copy of a sealed segment whole and compares it with the record. See rangelog.Store.CheckCopy.
+// CheckCopy reads the whole local replica and compares it with the metadata. See rangelog.Store.CheckCopy.
 func (c *Copies) CheckCopy(seg *metadata.Segment, pace func(n int) error) error {
 	return c.deps.Store.VerifyReplica(seg.ID, Recorded(seg), pace)
 }
@@ -72,16 +70,14 @@ const (
 	minObjectRate = 512 << 10
 )
 
-// Heal puts a proved copy of a sealed segment on this broker's disk, if there is none: an index that has rotted is built anew from the own
-// batches; else the copy comes from the first broker of the set that has an intact one. A broker that does not answer is no proof that its copy is
-// gone (INV-R5): then the error is storage.ErrUnavailable, and nothing has changed.
+// Heal ensures that this broker has a verified replica of a sealed segment. It tries, in order, to rebuild the index, to copy another replica, to copy the object, and to combine them. An unreachable broker does not prove a loss (INV-R5), so if all fail, Heal changes nothing and returns storage.ErrUnavailable.
 func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 	want := Recorded(seg)
 	if _, err := c.deps.Store.RebuildIndex(seg.ID); err == nil && c.deps.Store.VerifyReplica(seg.ID, want, nil) == nil {
 		return nil
 	}
 	if seg.Loss() != nil && c.deps.Store.InstallOwn(ctx, seg.ID, want) == nil {
-		c.deps.Logger.InfoContext(ctx, "copy cut to what is left of its segment", "segment", seg.ID.String(), "bytes", want.Bytes)
+		c.deps.Logger.InfoContext(ctx, "replica truncated after an accepted loss", "segment", seg.ID.String(), "bytes", want.Bytes)
 		return nil
 	}
 	var errs []error
@@ -94,7 +90,7 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 			err = c.deps.Store.Install(ctx, seg.ID, want, func(w io.WriterAt) error { return copyFrom(ctx, there, seg.ID, want.Bytes, w) })
 		}
 		if err == nil {
-			c.deps.Logger.InfoContext(ctx, "copy healed", "segment", seg.ID.String(), "from", b.String(), "bytes", want.Bytes)
+			c.deps.Logger.InfoContext(ctx, "replica repaired", "segment", seg.ID.String(), "from", b.String(), "bytes", want.Bytes)
 			return nil
 		}
 		if errors.Is(err, storage.ErrDiskFull) || errors.Is(err, storage.ErrStorageFailed) || ctx.Err() != nil {
@@ -115,7 +111,7 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 			return err
 		})
 		if err == nil {
-			c.deps.Logger.InfoContext(ctx, "copy healed from its object", "segment", seg.ID.String(), "bytes", want.Bytes)
+			c.deps.Logger.InfoContext(ctx, "replica repaired from its object", "segment", seg.ID.String(), "bytes", want.Bytes)
 			return nil
 		}
 		errs = append(errs, fmt.Errorf("from its object: %w", err))
@@ -125,14 +121,14 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 		return err
 	})
 	if err == nil {
-		c.deps.Logger.InfoContext(ctx, "copy healed from parts of several copies", "segment", seg.ID.String(), "bytes", want.Bytes)
+		c.deps.Logger.InfoContext(ctx, "replica repaired from several partial replicas", "segment", seg.ID.String(), "bytes", want.Bytes)
 		return nil
 	}
-	errs = append(errs, fmt.Errorf("from parts of all: %w", err))
-	return fmt.Errorf("heal %s: no other copy proves intact now: %w: %w", seg.ID, storage.ErrUnavailable, errors.Join(errs...))
+	errs = append(errs, fmt.Errorf("from all sources combined: %w", err))
+	return fmt.Errorf("repair %s: no intact source is available: %w: %w", seg.ID, storage.ErrUnavailable, errors.Join(errs...))
 }
 
-// copyFrom copies the header and batches of another broker's copy.
+// copyFrom copies the header and batches of another broker's replica.
 func copyFrom(ctx context.Context, there Peer, id storage.SegmentID, bytes int64, w io.WriterAt) error {
 	for pos := int64(0); pos < bytes; {
 		data, total, err := readRemote(ctx, there, id, pos, int(min(pageBytes, bytes-pos)))
@@ -141,7 +137,7 @@ func copyFrom(ctx context.Context, there Peer, id storage.SegmentID, bytes int64
 		}
 		n := int64(len(data))
 		if total < bytes || n == 0 || pos+n > bytes {
-			return fmt.Errorf("its copy has %d bytes, recorded are %d: %w", total, bytes, storage.ErrCorrupt)
+			return fmt.Errorf("its replica has %d bytes, expected %d: %w", total, bytes, storage.ErrCorrupt)
 		}
 		if _, err := w.WriteAt(data, pos); err != nil {
 			return err

@@ -13,32 +13,31 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// boundary is a boundary between batches in a segment's file: where it is, and where the data before it end.
+// boundary is a position between two batches of a segment file, with the end of the data before it.
 type boundary struct {
 	pos int64
 	end storage.End
 }
 
 const (
-	// searchStep is how much of a file is looked through at a time for the next whole batch, and searchAhead what must lie behind to tell that it is one.
+	// searchStep is how many bytes are searched for a valid batch at a time. searchAhead is the lookahead needed to confirm a match.
 	searchStep  = 1 << 20
 	searchAhead = storage.MaxRecordBytes + storage.MaxBatchBytes + 2*batch.HeaderSize
 )
 
-// makePlaceholder is the batch in a lost place.
+// makePlaceholder builds the batch that replaces lost data.
 func makePlaceholder(p metadata.LostPlace) ([]reader.Batch, error) {
 	data := batch.Lost(p.Base, p.Records, p.Appended, int(p.Bytes))
 	h, err := batch.ParseHeader(data)
 	return []reader.Batch{{Header: h, Data: data}}, err
 }
 
-// lostBefore are the lost places before a position.
+// lostBefore returns the gaps before a position.
 func (f *sources) lostBefore(pos int64) []metadata.LostPlace {
 	return slices.DeleteFunc(slices.Clone(f.lost), func(p metadata.LostPlace) bool { return p.Pos >= pos })
 }
 
-// markLost notes that nobody has the batch behind a tally, and returns what stands in for it; nothing if nothing behind it is whole: then
-// all the rest is lost. last is where the data end.
+// markLost records a gap at the tally's position and returns its placeholders. It returns none if no valid batch follows before last, in which case the whole tail is lost.
 func (f *sources) markLost(t *segment.Tally, last boundary) ([]reader.Batch, error) {
 	at := boundary{t.Pos, t.End}
 	next, err := f.findResumePoint(at, last)
@@ -50,7 +49,7 @@ func (f *sources) markLost(t *segment.Tally, last boundary) ([]reader.Batch, err
 		return nil, err
 	}
 	size, records := next.pos-at.pos, uint64(next.end-at.end)
-	// As many batches as the limits of one ask for. Those that were there kept them, so each has a byte and a record at least.
+	// Use as many placeholders as the batch limits require. The lost batches obeyed those limits, so each gets at least one byte and one record.
 	n := max((size+storage.MaxBatchBytes-1)/storage.MaxBatchBytes, int64((records+storage.MaxBatchRecords-1)/storage.MaxBatchRecords))
 	var out []reader.Batch
 	for ; n > 0; n-- {
@@ -67,10 +66,9 @@ func (f *sources) markLost(t *segment.Tally, last boundary) ([]reader.Batch, err
 	return out, nil
 }
 
-// findNextIntactTime is when the first whole batch from a boundary on was appended, and 0 if there is none. A lost place has its time: who begins at a time in between, or with that
-// batch, finds the place and is told of it.
+// findNextIntactTime returns the append time of the first valid batch at or after a boundary, or 0. A gap takes that time, so that a consumer that seeks to a time within it is notified of the loss.
 func (f *sources) findNextIntactTime(at, last boundary) (storage.Time, error) {
-	if at.pos <= f.next.pos { // found for the place before
+	if at.pos <= f.next.pos { // already found for the previous gap
 		return f.next.appended, nil
 	}
 	for at.pos < last.pos {
@@ -90,15 +88,15 @@ func (f *sources) findNextIntactTime(at, last boundary) (storage.Time, error) {
 	return 0, nil
 }
 
-// intactBatch is a batch that is: where it begins, and when it was appended.
+// intactBatch is the position and append time of a valid batch.
 type intactBatch struct {
 	pos      int64
 	appended storage.Time
 }
 
-// findResumePoint is the nearest boundary behind a batch that nobody has, from which batches go on; last if there is none.
+// findResumePoint returns the first batch boundary after a lost batch, or last if there is none.
 func (f *sources) findResumePoint(at, last boundary) (boundary, error) {
-	for _, c := range f.copies { // mostly only the payload is damaged
+	for _, c := range f.copies { // usually only the payload is damaged
 		data, err := f.readSource(c, at.pos, batch.HeaderSize)
 		if c.object && errors.Is(err, storage.ErrUnavailable) {
 			return last, err
@@ -121,7 +119,7 @@ func (f *sources) findResumePoint(at, last boundary) (boundary, error) {
 	return last, nil
 }
 
-// readFull is n bytes of a source, which gives less at a time.
+// readFull reads up to n bytes from a source, page by page.
 func (f *sources) readFull(c source, pos, n int64) (out []byte, err error) {
 	for int64(len(out)) < n {
 		data, err := f.readSource(c, pos+int64(len(out)), int(min(pageBytes, n-int64(len(out)))))
@@ -133,15 +131,14 @@ func (f *sources) readFull(c source, pos, n int64) (out []byte, err error) {
 	return out, nil
 }
 
-// nextBoundary is the boundary behind the batch at a place whose header begins data.
+// nextBoundary returns the boundary after the batch whose header starts data.
 func nextBoundary(data []byte, at, last boundary) (boundary, bool) {
 	h, err := batch.ParseHeader(data)
 	next := boundary{at.pos + int64(h.Size()), h.End()}
 	return next, err == nil && storage.EndBefore(h.Base) == at.end && next.pos <= last.pos && next.end <= last.end && (next.pos == last.pos) == (next.end == last.end)
 }
 
-// searchBoundary is the first boundary in the first searchStep bytes of data, which lie at from, behind damage at a place. A record may hold batches itself. So one counts only if
-// headers lead from it to the end of the data, or further than any record reaches.
+// searchBoundary finds the first batch boundary within searchStep bytes of data, which starts at file position from. A record's value can itself contain batches, so a match counts only if its chain of headers reaches the end of the data or is longer than any record.
 func searchBoundary(data []byte, from int64, at, last boundary) (boundary, bool) {
 	magic := binary.LittleEndian.AppendUint32(nil, batch.Magic)
 	for i := 0; i < min(len(data), searchStep); i++ {

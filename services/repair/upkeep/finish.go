@@ -15,13 +15,13 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// finishEvery is how often a broker looks at its own replicas though nothing has changed.
+// finishEvery is how often unsealed replicas are checked without a metadata change.
 const finishEvery = 5 * time.Second
 
-// finishConcurrency are so many replicas at a time: one that is brought to its end from another broker takes long, and appends wait for the outcome of others.
+// finishConcurrency keeps one slow catch-up from delaying the appends that wait on other replicas.
 const finishConcurrency = 8
 
-// FinishLoop keeps what lies on this broker's disk as recorded: on every change, and every few seconds.
+// FinishLoop runs Finish after every metadata change and every few seconds, until ctx is done.
 func (u *Upkeep) FinishLoop(ctx context.Context) {
 	w := u.deps.ControlPlane.Watch()
 	defer w.Close()
@@ -40,11 +40,10 @@ func (u *Upkeep) FinishLoop(ctx context.Context) {
 	}
 }
 
-// Settled reports whether every replica that this broker found at its start has been looked at: those of open segments follow again.
+// Settled reports whether all replicas found at startup have been checked, so that followers have resumed.
 func (u *Upkeep) Settled() bool { return u.settled.Load() }
 
-// Finish carries out on this broker's disk what is recorded: a replica of a sealed segment is brought to its end and gets its footer,
-// one of an abandoned segment is dropped. What no record speaks of is left alone.
+// Finish applies the metadata to the local unsealed replicas. It completes and seals those of sealed segments, and drops those of abandoned ones. It never touches a replica that the metadata does not mention.
 func (u *Upkeep) Finish(ctx context.Context) {
 	var g errgroup.Group
 	g.SetLimit(finishConcurrency)
@@ -68,33 +67,32 @@ func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) {
 	case metadata.SegmentSealed:
 		err = u.sealReplica(ctx, seg)
 	case metadata.SegmentAbandoned:
-		u.deps.Local.ResolveAsUnknown(id, seg.End) // nothing is in it: what waits here is refused, and goes to the next one
+		u.deps.Local.ResolveAsUnknown(id, seg.End) // it is empty, so waiting appends are rejected and retried
 		err = u.deps.Own.Drop(ctx, id)
 	case metadata.SegmentOpen:
 		switch {
-		case u.deps.Local.Fenced(id): // by a pass that has not recorded a seal: it is at work, or nobody goes on with it
+		case u.deps.Local.Fenced(id): // the seal is in progress or was interrupted
 			u.deps.RequestSeal(id, replication.ReasonFenced)
 		case seg.Primary() != u.deps.Self && slices.Contains(seg.Replicas, u.deps.Self):
-			err = u.deps.Local.Rejoin(ctx, id) // after a restart; else it costs nothing
+			err = u.deps.Local.Rejoin(ctx, id) // a no-op except after a restart
 		}
 	}
 	switch {
 	case err == nil, ctx.Err() != nil, errors.Is(err, storage.ErrUnknownSegment), errors.Is(err, storage.ErrFenced), errors.Is(err, storage.ErrSealed):
 	case errors.Is(err, storage.ErrUnavailable), errors.Is(err, storage.ErrOverloaded), errors.Is(err, storage.ErrDiskFull):
-		u.deps.Logger.DebugContext(ctx, "replica is not finished yet", "segment", id.String(), "error", err)
+		u.deps.Logger.DebugContext(ctx, "cannot finalize the replica yet; will retry", "segment", id.String(), "error", err)
 	case seg.State == metadata.SegmentSealed && (errors.Is(err, storage.ErrDamaged) || errors.Is(err, storage.ErrCorrupt)):
-		u.deps.Logger.WarnContext(ctx, "own copy is damaged: it is healed from another one", "segment", id.String(), "error", err)
+		u.deps.Logger.WarnContext(ctx, "local replica is damaged; repairing it", "segment", id.String(), "error", err)
 		u.Damaged(id)
 	default:
-		u.deps.Logger.ErrorContext(ctx, "replica could not be finished as recorded", "segment", id.String(), "error", err)
+		u.deps.Logger.ErrorContext(ctx, "failed to finalize the replica", "segment", id.String(), "error", err)
 	}
 }
 
-// sealReplica seals the own replica at the recorded end. One that no pass has fenced is fenced first: the record says that it is closed. One that is
-// short is brought to the end from another copy.
+// sealReplica seals the local replica at the end in the metadata. If necessary, it first fences the replica and fetches missing data from another one.
 func (u *Upkeep) sealReplica(ctx context.Context, seg *metadata.Segment) error {
 	end, _, digest := seg.Remaining()
-	if !seg.HasData() { // everything was given up: there is nothing that this copy could hold
+	if !seg.HasData() { // all of it was declared lost
 		return u.deps.Own.Drop(ctx, seg.ID)
 	}
 	if seg.Thin || seg.SealReason == metadata.SealOperator {
@@ -124,7 +122,7 @@ func (u *Upkeep) sealReplica(ctx context.Context, seg *metadata.Segment) error {
 		if !errors.Is(xerr, rpc.ErrHolderFailed) {
 			return xerr
 		}
-		u.deps.Logger.DebugContext(ctx, "copy is not finished from there", "segment", seg.ID.String(), "broker", b.String(), "error", xerr)
+		u.deps.Logger.DebugContext(ctx, "failed to fetch missing data from a replica", "segment", seg.ID.String(), "broker", b.String(), "error", xerr)
 	}
-	return fmt.Errorf("copy of %s is short of its recorded end, and no other copy can be read now: %w", seg.ID, storage.ErrUnavailable)
+	return fmt.Errorf("the replica of %s is incomplete, and no other replica is readable: %w", seg.ID, storage.ErrUnavailable)
 }

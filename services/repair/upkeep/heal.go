@@ -18,25 +18,25 @@ import (
 
 const (
 	healEvery = 5 * time.Second
-	// maxHealInterval is how long a broker with very many copies rests between two looks.
+	// maxHealInterval is the longest time between scans, for a broker with very many replicas.
 	maxHealInterval = time.Minute
-	// busyHealInterval is the same after a look that found something to do: more of it may be waiting.
+	// busyHealInterval applies after a scan that repaired a replica.
 	busyHealInterval = 500 * time.Millisecond
-	// healTimeout bounds one copy.
+	// healTimeout bounds the repair of one replica.
 	healTimeout = 10 * time.Minute
-	// scrubRate is how many bytes a second are read to find rot.
+	// scrubRate is the read rate of the scrubber, in bytes per second.
 	scrubRate  = 16 << 20
 	scrubPause = time.Minute // between two rounds
 )
 
-// suspects are own copies that did not verify when somebody read them.
+// suspects is the set of local replicas that failed verification.
 type suspects struct {
 	mu   sync.Mutex
 	ids  map[storage.SegmentID]bool
 	wake chan struct{}
 }
 
-// Damaged tells that the own copy of a sealed segment did not verify. It does not block.
+// Damaged schedules the repair of the local replica of a sealed segment. It does not block.
 func (u *Upkeep) Damaged(id storage.SegmentID) {
 	u.suspects.mu.Lock()
 	defer u.suspects.mu.Unlock()
@@ -49,7 +49,7 @@ func (u *Upkeep) Damaged(id storage.SegmentID) {
 	}
 }
 
-// retryLater has a copy that could not be healed looked at with the next round, which nothing hastens.
+// retryLater schedules a replica for the next scan, without triggering that scan early.
 func (s *suspects) retryLater(id storage.SegmentID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -64,7 +64,7 @@ func (s *suspects) takeAll() map[storage.SegmentID]bool {
 	return out
 }
 
-// healLoop gives this broker the copies that the record says it has, or is to get, and removes those that the record gives to others.
+// healLoop runs Heal when the metadata changes or a replica is reported damaged, and at least every maxHealInterval.
 func (u *Upkeep) healLoop(ctx context.Context) {
 	next := time.NewTimer(healEvery)
 	defer next.Stop()
@@ -93,7 +93,7 @@ func (u *Upkeep) healLoop(ctx context.Context) {
 	}
 }
 
-// hashTopicVersions stands for the versions of all topics: as long as it is the same, nothing is recorded that was not when the copies were last looked at.
+// hashTopicVersions returns a hash that changes whenever the metadata of any topic does.
 func (u *Upkeep) hashTopicVersions() (sum uint64) {
 	for t := range u.deps.Topics {
 		sum += xxhash.Sum64(binary.LittleEndian.AppendUint64(t.UID[:], t.MetaVersion))
@@ -101,14 +101,14 @@ func (u *Upkeep) hashTopicVersions() (sum uint64) {
 	return sum
 }
 
-// Heal is one look at the own copies. It reports whether a copy came.
+// Heal scans the local replicas once. It rebuilds missing or damaged ones and deletes those that were reassigned. It reports whether it rebuilt any.
 func (u *Upkeep) Heal(ctx context.Context) (came bool) {
 	damaged := u.suspects.takeAll()
 	u.healed = false
 	here, err := u.deps.Store.List()
 	if err != nil {
-		u.deps.Logger.WarnContext(ctx, "own copies cannot be listed", "error", err)
-		for id := range damaged { // nobody tells of them again
+		u.deps.Logger.WarnContext(ctx, "failed to list local replicas", "error", err)
+		for id := range damaged { // they will not be reported again
 			u.suspects.retryLater(id)
 		}
 		return false
@@ -118,21 +118,21 @@ func (u *Upkeep) Heal(ctx context.Context) (came bool) {
 		held[id] = true
 	}
 	for _, id := range u.deps.Store.Live() {
-		held[id] = true // it is finished, not healed, unless it is damaged
+		held[id] = true // Finish handles it, unless it is damaged
 	}
 	found := false
 	var repairs []repair
 	for t, seg := range Sealed(u.deps.Topics) {
 		mine, comes := slices.Contains(seg.Replicas, u.deps.Self), slices.Contains(seg.Incoming(), u.deps.Self)
 		switch {
-		case seg.DeleteTime() != 0: // retention removes it, here and everywhere
+		case seg.DeleteTime() != 0: // retention deletes it
 		case (mine || comes) && (!held[seg.ID] || damaged[seg.ID]), comes:
 			repairs = append(repairs, repair{t, seg, comes})
 			found = true
-		case !mine && !comes && held[seg.ID] && u.confirmReassigned(ctx, t, seg.ID): // that fact condemns what is here
+		case !mine && !comes && held[seg.ID] && u.confirmReassigned(ctx, t, seg.ID):
 			found = true
 			if err := u.deps.Own.Drop(ctx, seg.ID); err != nil && ctx.Err() == nil {
-				u.deps.Logger.WarnContext(ctx, "copy that is recorded elsewhere was not removed", "segment", seg.ID.String(), "error", err)
+				u.deps.Logger.WarnContext(ctx, "failed to delete a reassigned replica", "segment", seg.ID.String(), "error", err)
 			}
 		}
 		if ctx.Err() != nil {
@@ -173,8 +173,7 @@ func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair) (came bool) {
 	return came
 }
 
-// confirmReassigned reports whether the record of a sealed segment, read anew, names other brokers than this one. What this broker has applied may be of
-// before the record named it: after a restart it can be older than what it acted on then.
+// confirmReassigned checks with a linearizable read that a sealed segment has no replica on this broker. After a restart, the cache can be older than the assignment that created the replica.
 func (u *Upkeep) confirmReassigned(ctx context.Context, t *metadata.Topic, id storage.SegmentID) bool {
 	now, err := u.deps.ControlPlane.ReadTopic(ctx, t.Name)
 	if err != nil || now.UID != t.UID {
@@ -184,13 +183,13 @@ func (u *Upkeep) confirmReassigned(ctx context.Context, t *metadata.Topic, id st
 	return seg != nil && seg.State == metadata.SegmentSealed && !slices.Contains(seg.Replicas, u.deps.Self) && !slices.Contains(seg.Incoming(), u.deps.Self)
 }
 
-// healReplica puts a proved copy of one segment here, and has it recorded if it was to come. It reports whether it did.
+// healReplica rebuilds one replica, and confirms it in the metadata if it is incoming. It reports success.
 func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, comes bool) bool {
 	work, cancel := context.WithTimeout(ctx, healTimeout)
 	defer cancel()
 	if err := u.deps.Copies.Heal(work, seg); err != nil {
 		if ctx.Err() == nil {
-			u.deps.Logger.WarnContext(ctx, "copy is not healed yet", "topic", t.Name, "segment", seg.ID.String(), "error", err)
+			u.deps.Logger.WarnContext(ctx, "failed to repair the replica; will retry", "topic", t.Name, "segment", seg.ID.String(), "error", err)
 		}
 		u.suspects.retryLater(seg.ID)
 		return false
@@ -202,12 +201,12 @@ func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metada
 		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion), Change: metadata.ReplicaConfirm, Broker: u.deps.Self, Boot: u.deps.Boot,
 	})
 	if err != nil && ctx.Err() == nil && !errors.Is(err, storage.ErrConflict) {
-		u.deps.Logger.WarnContext(ctx, "proved copy is not recorded yet", "segment", seg.ID.String(), "error", err)
+		u.deps.Logger.WarnContext(ctx, "failed to confirm the new replica; will retry", "segment", seg.ID.String(), "error", err)
 	}
 	return err == nil
 }
 
-// scrubLoop reads the own copies of sealed segments again and again, slowly, and heals what has rotted.
+// scrubLoop continuously verifies the local sealed replicas at a low rate, and schedules repairs.
 func (u *Upkeep) scrubLoop(ctx context.Context) {
 	for ctx.Err() == nil {
 		for _, seg := range Sealed(u.deps.Topics) {
@@ -230,9 +229,9 @@ func (u *Upkeep) scrubReplica(ctx context.Context, seg *metadata.Segment) {
 	switch {
 	case err == nil, ctx.Err() != nil, errors.Is(err, storage.ErrUnknownSegment):
 	case errors.Is(err, storage.ErrCorrupt):
-		u.deps.Logger.WarnContext(ctx, "own copy has rotted: it is healed from another one", "segment", seg.ID.String(), "error", err)
+		u.deps.Logger.WarnContext(ctx, "local replica is corrupt; repairing it", "segment", seg.ID.String(), "error", err)
 		u.Damaged(seg.ID)
 	default:
-		u.deps.Logger.WarnContext(ctx, "own copy cannot be read", "segment", seg.ID.String(), "error", err)
+		u.deps.Logger.WarnContext(ctx, "failed to scrub the local replica", "segment", seg.ID.String(), "error", err)
 	}
 }

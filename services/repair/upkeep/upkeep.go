@@ -1,9 +1,9 @@
-// Package upkeep brings a broker's own copies to what is recorded. Every broker does that, whether it coordinates topics or not.
+// Package upkeep keeps a broker's local replicas consistent with the metadata. It runs on every broker.
 //
-//   - finish.go: a copy of a segment that was sealed gets the recorded end, one of an abandoned segment goes;
-//   - heal.go: a copy that is missing or damaged is made anew, and one that the record gives to other brokers is removed.
+//   - finish.go finalizes the replicas of sealed segments and drops those of abandoned ones.
+//   - heal.go scrubs replicas, rebuilds missing or corrupt ones, and deletes reassigned ones.
 //
-// Run owns all goroutines. Each loop compares what is recorded with what is there, so after a crash the next look goes on. What no record speaks of is left alone.
+// Run owns all goroutines. Each loop compares the disk with the metadata, so it resumes after a crash. A replica that the metadata does not mention is never deleted.
 package upkeep
 
 import (
@@ -21,16 +21,16 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// ControlPlane is what is recorded.
+// ControlPlane reads the metadata and confirms new replicas.
 type ControlPlane interface {
 	CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool)
-	// ReadTopic reads a topic behind everything that was decided before the call.
+	// ReadTopic is a linearizable read.
 	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	UpdateReplicas(context.Context, metadata.UpdateReplicas) (*metadata.Segment, error)
 	Watch() *watch.Watcher
 }
 
-// Replicas are the own replicas, as a pass sees them.
+// Replicas holds the operations of the seal protocol.
 type Replicas interface {
 	Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.Vote, error)
 	Extend(ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End) (storage.End, storage.Digest, error)
@@ -38,25 +38,25 @@ type Replicas interface {
 	Drop(context.Context, storage.SegmentID) error
 }
 
-// Local is what only the own broker's replicas are asked for.
+// Local holds the replica operations that are not available remotely.
 type Local interface {
 	// Rejoin lets a follower's replica of an earlier boot take appends again.
 	Rejoin(context.Context, storage.SegmentID) error
 	// Fenced reports whether a replica is fenced and neither sealed nor dropped.
 	Fenced(storage.SegmentID) bool
-	// ResolveAsUnknown leaves appends that wait for the recorded end of a segment without an acknowledgement: too few copies held it.
+	// ResolveAsUnknown completes the waiting appends without acknowledging any, because too few replicas held the sealed end.
 	ResolveAsUnknown(storage.SegmentID, storage.End)
 }
 
-// Copies are the own copies of sealed segments.
+// Copies verifies and rebuilds local replicas of sealed segments.
 type Copies interface {
-	// Heal puts a proved copy here, if there is none.
+	// Heal ensures that this broker has a verified replica.
 	Heal(ctx context.Context, seg *metadata.Segment) error
-	// CheckCopy reads the own copy whole and compares it with the record.
+	// CheckCopy reads the whole local replica and compares it with the metadata.
 	CheckCopy(seg *metadata.Segment, pace func(n int) error) error
 }
 
-// Store lists what lies on this broker's disk.
+// Store lists the replicas on this broker's disk.
 type Store interface {
 	Live() []storage.SegmentID
 	List() ([]storage.SegmentID, error)
@@ -67,7 +67,7 @@ type Deps struct {
 	Self         storage.BrokerID
 	Boot         storage.Boot
 	ControlPlane ControlPlane
-	Topics       iter.Seq[*metadata.Topic] // all that are known here
+	Topics       iter.Seq[*metadata.Topic] // all cached topics
 	Own          Replicas
 	Local        Local
 	Copies       Copies
@@ -76,12 +76,12 @@ type Deps struct {
 	Logger       *slog.Logger
 }
 
-// Upkeep looks after one broker's copies.
+// Upkeep maintains the local replicas of one broker.
 type Upkeep struct {
 	deps     Deps
 	suspects suspects
 	settled  atomic.Bool
-	healed   bool // the last look at the own copies found nothing to do; the loop's own
+	healed   bool // the last scan found no work; owned by healLoop
 }
 
 // New returns the upkeep of a broker. It does no I/O.
@@ -98,7 +98,7 @@ func (u *Upkeep) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// Sealed are the sealed segments with data of some topics.
+// Sealed iterates over the non-empty sealed segments of topics.
 func Sealed(topics iter.Seq[*metadata.Topic]) iter.Seq2[*metadata.Topic, *metadata.Segment] {
 	return func(yield func(*metadata.Topic, *metadata.Segment) bool) {
 		for t := range topics {

@@ -7,7 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// kinds are what a primary understands of a refusal.
+// kinds maps wire refusals to the responses of the replication state machine.
 var kinds = map[intrav1.Refusal]replication.AnswerKind{
 	intrav1.Refusal_REFUSAL_UNSPECIFIED:     replication.AnswerOK,
 	intrav1.Refusal_REFUSAL_GAP:             replication.AnswerGap,
@@ -19,7 +19,7 @@ var kinds = map[intrav1.Refusal]replication.AnswerKind{
 	intrav1.Refusal_REFUSAL_DAMAGED:         replication.AnswerDamaged,
 }
 
-// refusals is kinds the other way.
+// refusals is the inverse of kinds.
 var refusals = func() map[replication.AnswerKind]intrav1.Refusal {
 	out := map[replication.AnswerKind]intrav1.Refusal{}
 	for refusal, kind := range kinds {
@@ -28,7 +28,7 @@ var refusals = func() map[replication.AnswerKind]intrav1.Refusal {
 	return out
 }()
 
-// Refuse fills in a refusal. The first one counts.
+// Refuse sets the refusal of a response, unless it already has one.
 func Refuse(answer *intrav1.SegmentAnswer, err error, end storage.End) {
 	if answer.Refusal != intrav1.Refusal_REFUSAL_UNSPECIFIED {
 		return
@@ -39,7 +39,7 @@ func Refuse(answer *intrav1.SegmentAnswer, err error, end storage.End) {
 	}
 }
 
-// Answer is what a follower's answer means for the primary. False: there was none, or one that this broker does not know.
+// Answer decodes a follower's response. ok is false if it is nil or of an unknown kind.
 func Answer(a *intrav1.SegmentAnswer) (_ replication.Answer, ok bool) {
 	kind := kinds[a.GetRefusal()]
 	return replication.Answer{Kind: kind, End: storage.End(a.GetEnd())}, a != nil && kind != 0

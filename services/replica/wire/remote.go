@@ -1,7 +1,6 @@
-// Package wire is what brokers say to each other about replicas: the way to those of another broker, the words for what became of a shipped batch, and the order of
-// requests that are on their way at once. replica.Server answers.
+// Package wire holds the inter-broker replica protocol: the client for replica.Server, the shared message types, and the ordering of pipelined requests.
 //
-// It starts no goroutine, and nothing of it survives the process.
+// It starts no goroutines and keeps no durable state.
 package wire
 
 import (
@@ -25,30 +24,30 @@ const (
 	MaxTailWait = 20 * time.Second
 )
 
-// Open is an order of the coordinator to open a replica.
+// Open is the coordinator's request to open a replica.
 type Open struct {
-	Header []byte // complete
+	Header []byte // the encoded segment header
 	Set    []storage.BrokerID
 	Quorum int
-	Boot   storage.Boot // of the primary, as recorded
+	Boot   storage.Boot // the primary's boot according to the metadata
 }
 
-// Prefix is how far a copy of a segment verifies from the front.
+// Prefix is the part of a replica, from its start, that passes verification.
 type Prefix struct {
-	// Found: there is a copy whose header verifies.
+	// Found is set if a replica with a valid header exists.
 	Found bool
 	rangelog.Recorded
-	// Fault is why it ends there, if not at the limit.
+	// Fault is why verification stopped before the limit.
 	Fault string
 }
 
-// Remote is the way to the replicas of another broker. Every error of a call that the broker did not answer is storage.ErrUnavailable.
+// Remote is a client for the replicas of another broker. A call without a response fails with storage.ErrUnavailable.
 type Remote struct {
 	broker storage.BrokerID
 	client intrav1connect.ReplicaServiceClient
 }
 
-// NewRemote returns the way to a broker, or storage.ErrUnavailable if no address of it is known.
+// NewRemote returns a client for a broker, or storage.ErrUnavailable if its address is unknown.
 func NewRemote(peers *rpc.Peers, b storage.BrokerID) (*Remote, error) {
 	c, err := peers.Client(b)
 	if err != nil {
@@ -61,7 +60,7 @@ func (r *Remote) wrapError(ctx context.Context, err error) error {
 	return rpc.PeerCallError(ctx, r.broker, err)
 }
 
-// Open is Service.Open there.
+// Open calls replica.Service.Open.
 func (r *Remote) Open(ctx context.Context, o Open) error {
 	req := &intrav1.OpenReplicaRequest{Header: o.Header, Quorum: uint32(o.Quorum), Boot: uint64(o.Boot)}
 	for _, b := range o.Set {
@@ -71,19 +70,19 @@ func (r *Remote) Open(ctx context.Context, o Open) error {
 	return r.wrapError(ctx, err)
 }
 
-// Ask is Service.Ask there.
+// Ask calls replica.Service.Ask.
 func (r *Remote) Ask(ctx context.Context, id storage.SegmentID) (serving bool, err error) {
 	res, err := r.client.Ask(ctx, &intrav1.AskRequest{Segment: rpc.SegmentKey(id)})
 	return res.GetServing(), r.wrapError(ctx, err)
 }
 
-// Drain is Service.Drain there.
+// Drain calls replica.Service.Drain.
 func (r *Remote) Drain(ctx context.Context, id storage.SegmentID) error {
 	_, err := r.client.Drain(ctx, &intrav1.DrainRequest{Segment: rpc.SegmentKey(id)})
 	return r.wrapError(ctx, err)
 }
 
-// Fence is Service.Fence there. The vote has no header.
+// Fence calls replica.Service.Fence. The result has no header.
 func (r *Remote) Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.Vote, error) {
 	res, err := r.client.Fence(ctx, &intrav1.FenceRequest{Segment: rpc.SegmentKey(id), Header: header})
 	if err != nil {
@@ -93,19 +92,19 @@ func (r *Remote) Fence(ctx context.Context, id storage.SegmentID, header []byte)
 		LastAppend: storage.Time(res.GetLastAppend())}, nil
 }
 
-// Extend is Service.Extend there.
+// Extend calls replica.Service.Extend.
 func (r *Remote) Extend(ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End) (storage.End, storage.Digest, error) {
 	res, err := r.client.Extend(ctx, &intrav1.ExtendRequest{Segment: rpc.SegmentKey(id), Holder: uint64(holder), End: uint64(end)})
 	return storage.End(res.GetEnd()), storage.Digest(res.GetDigest()), r.wrapError(ctx, err)
 }
 
-// Seal is Service.Seal there.
+// Seal calls replica.Service.Seal.
 func (r *Remote) Seal(ctx context.Context, id storage.SegmentID, end storage.End, digest storage.Digest) error {
 	_, err := r.client.Seal(ctx, &intrav1.SealRequest{Segment: rpc.SegmentKey(id), End: uint64(end), Digest: uint64(digest)})
 	return r.wrapError(ctx, err)
 }
 
-// SealedAt is the end at which the copy there is sealed, whole; 0: it is not.
+// SealedAt returns the end of the remote replica if it is sealed and undamaged, and 0 otherwise.
 func (r *Remote) SealedAt(ctx context.Context, id storage.SegmentID) (storage.End, error) {
 	res, err := r.client.Copy(ctx, &intrav1.CopyRequest{Segment: rpc.SegmentKey(id)})
 	if err != nil || res.GetState() != "sealed" || res.GetDamaged() {
@@ -114,13 +113,13 @@ func (r *Remote) SealedAt(ctx context.Context, id storage.SegmentID) (storage.En
 	return storage.End(res.GetEnd()), nil
 }
 
-// Drop is Service.Drop there.
+// Drop calls replica.Service.Drop.
 func (r *Remote) Drop(ctx context.Context, id storage.SegmentID) error {
 	_, err := r.client.Drop(ctx, &intrav1.DropRequest{Segment: rpc.SegmentKey(id)})
 	return r.wrapError(ctx, err)
 }
 
-// Read returns verified batches of the copy there; with open, end is what is committed.
+// Read returns verified batches of the remote replica. For an open segment, end is the committed end.
 func (r *Remote) Read(ctx context.Context, req *intrav1.ReadRequest) (batches []reader.Batch, end storage.End, err error) {
 	res, err := r.client.Read(ctx, req)
 	if err != nil {
@@ -129,32 +128,32 @@ func (r *Remote) Read(ctx context.Context, req *intrav1.ReadRequest) (batches []
 	for _, b := range res.GetBatches() {
 		h, err := batch.Verify(b) // checked at every hop
 		if err != nil {
-			return nil, 0, fmt.Errorf("broker %s sent a batch: %w", r.broker, err)
+			return nil, 0, fmt.Errorf("verify batch from broker %s: %w", r.broker, err)
 		}
 		batches = append(batches, reader.Batch{Header: h, Data: b})
 	}
 	return batches, storage.End(res.GetEnd()), nil
 }
 
-// Tail waits there until more than beyond is committed.
+// Tail long-polls for a committed end past req.Beyond.
 func (r *Remote) Tail(ctx context.Context, req *intrav1.TailRequest) (storage.End, error) {
 	res, err := r.client.Tail(ctx, req)
 	return storage.End(res.GetCommitted()), r.wrapError(ctx, err)
 }
 
-// OffsetAt is Service.OffsetAt there.
+// OffsetAt calls replica.Service.OffsetAt.
 func (r *Remote) OffsetAt(ctx context.Context, id storage.SegmentID, at storage.Time) (storage.Offset, error) {
 	res, err := r.client.OffsetAt(ctx, &intrav1.OffsetAtRequest{Segment: rpc.SegmentKey(id), Time: int64(at)})
 	return storage.Offset(res.GetOffset()), r.wrapError(ctx, err)
 }
 
-// ReadRaw returns up to n bytes of a sealed copy there from pos on, and how many it has. Nothing of it is verified.
+// ReadRaw returns up to n unverified bytes at pos of a sealed replica, and its total size.
 func (r *Remote) ReadRaw(ctx context.Context, id storage.SegmentID, pos int64, n int) (data []byte, total int64, err error) {
 	res, err := r.client.ReadRaw(ctx, &intrav1.ReadRawRequest{Segment: rpc.SegmentKey(id), Position: pos, MaxBytes: uint32(n)})
 	return res.GetData(), res.GetTotal(), r.wrapError(ctx, err)
 }
 
-// Prefix is Service.Prefix there.
+// Prefix calls replica.Service.Prefix.
 func (r *Remote) Prefix(ctx context.Context, id storage.SegmentID, limit storage.End) (Prefix, error) {
 	res, err := r.client.Prefix(ctx, &intrav1.PrefixRequest{Segment: rpc.SegmentKey(id), Limit: uint64(limit)})
 	if err != nil {
@@ -166,23 +165,23 @@ func (r *Remote) Prefix(ctx context.Context, id storage.SegmentID, limit storage
 	}, nil
 }
 
-// ClearFailed is Service.ClearFailed there.
+// ClearFailed calls replica.Service.ClearFailed.
 func (r *Remote) ClearFailed(ctx context.Context) error {
 	_, err := r.client.ClearFailed(ctx, &intrav1.ClearFailedRequest{})
 	return r.wrapError(ctx, err)
 }
 
-// SeeObject reports whether that broker sees an object of a segment in its bucket. If it does not and replace is set, it is to have it uploaded anew from its copy.
+// SeeObject reports whether the broker finds a segment's object in its bucket. If not, replace makes it upload its replica again.
 func (r *Remote) SeeObject(ctx context.Context, id storage.SegmentID, attempt uint32, replace bool) (bool, error) {
 	res, err := r.client.SeeObject(ctx, &intrav1.SeeObjectRequest{Segment: rpc.SegmentKey(id), Attempt: attempt, Replace: replace})
 	return res.GetSeen(), r.wrapError(ctx, err)
 }
 
-// Appended says where a batch went.
+// Appended is the position and time at which a batch was stored.
 type Appended struct {
 	Base       storage.Offset
 	End        storage.End
 	AppendTime storage.Time
-	// Duplicate: it was in the log already.
+	// Duplicate is set if an earlier attempt stored the batch.
 	Duplicate bool
 }

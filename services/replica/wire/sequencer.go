@@ -11,18 +11,17 @@ import (
 // ReorderWait is how long a request waits for the one before it.
 const ReorderWait = 100 * time.Millisecond
 
-// maxSenders bounds the senders that are remembered: more than a cluster has brokers. Who they are is what requests claim.
+// maxSenders bounds memory, because sender ids come from requests. It exceeds the size of any cluster.
 const maxSenders = 256
 
-// Sequencer lets the numbered requests of each sender be taken in order, though several are on their way at once. It only saves work: what may be
-// appended is judged by offsets, so a number that never comes, or a sender that begins anew, costs a wait and nothing else.
+// Sequencer orders the pipelined requests of each sender by their numbers. It is only an optimization: offsets decide what may be appended, so a missing number or a restarted sender just causes a short wait.
 type Sequencer struct {
 	mu      sync.Mutex
 	senders map[storage.BrokerID]*sender
 	clock   uint64 // counts requests
 }
 
-// sender is one sender's requests.
+// sender is the ordering state for one broker.
 type sender struct {
 	boot    storage.Boot
 	next    uint64
@@ -30,7 +29,7 @@ type sender struct {
 	waiting map[uint64]chan struct{}
 }
 
-// Enter waits until it is the request's turn, or a little. The returned function ends the turn; it must be called once.
+// Enter waits up to ReorderWait for the preceding request. Call leave exactly once to admit the next one.
 func (t *Sequencer) Enter(ctx context.Context, from storage.BrokerID, boot storage.Boot, number uint64) (leave func()) {
 	if number == 0 {
 		return func() {}
@@ -72,7 +71,7 @@ func (t *Sequencer) enqueueRequest(from storage.BrokerID, boot storage.Boot, num
 	return l, turn
 }
 
-// evictOldest drops the sender that was silent for longest. Its requests under way keep their line; the next one begins anew. Called with mu held.
+// evictOldest forgets the least recently used sender, without affecting its in-flight requests. The caller must hold mu.
 func (t *Sequencer) evictOldest() {
 	var oldest storage.BrokerID
 	for id, l := range t.senders {
