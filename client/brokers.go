@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"connectrpc.com/connect/v2"
+	"golang.org/x/sync/singleflight"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
@@ -63,6 +64,8 @@ type brokers struct {
 	pin      *clusterPin
 	fixed    bool // only the configured brokers are used
 	secure   bool // a configured URL is https, so plaintext is never used
+
+	healthChecks singleflight.Group // by base URL
 
 	mu         sync.Mutex
 	all        []*server

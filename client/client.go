@@ -75,7 +75,7 @@ type Config struct {
 	MaxBufferedBytes int
 	// MaxBufferedRecords limits the number of queued and in-flight records. The default is 1,000,000.
 	MaxBufferedRecords int
-	// RequestTimeout bounds one attempt of a call, not counting the wait of a long poll. The default is 10 s.
+	// RequestTimeout bounds one attempt of a call, not counting the wait of a long poll. The default is 10 s. The client fails over sooner from a broker that fails a health check.
 	RequestTimeout time.Duration
 	// DeliveryTimeout bounds the time from a batch's first record to its result, including queueing and retries. It also bounds how long a consumer retries. The default is 2 min.
 	DeliveryTimeout time.Duration

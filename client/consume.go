@@ -300,10 +300,9 @@ func (c *Client) retryFrom(ctx context.Context, first *server, op string, limit 
 	if s == nil {
 		s = c.brokers.pick(0)
 	}
+	guard := watchdog{brokers: c.brokers}
 	for {
-		call, cancel := context.WithTimeout(ctx, limit)
-		err := f(call, s)
-		cancel()
+		err := guard.callWithin(ctx, s, max(0, limit-c.cfg.RequestTimeout), limit, f)
 		if err == nil {
 			c.brokers.markReachable(s)
 			return nil

@@ -52,6 +52,7 @@ type lane struct {
 	scratch   scratch
 	outgoing  malachiv1.ProduceRequest // owned by the goroutine
 	preferred *server                  // the range's primary, if known; owned by the goroutine
+	watchdog  watchdog                 // of the batch in flight
 
 	slice             storage.Slice            // the lane's keys; unused if keyless
 	children          atomic.Pointer[[2]*lane] // set by a split, with mu held
@@ -298,6 +299,7 @@ func (l *lane) sendWithRetries(ctx context.Context, p *pendingBatch) Result {
 		return Result{Err: &Error{Op: "produce", Code: connect.CodeDeadlineExceeded, Reason: malachiv1.Reason_DEADLINE, local: true,
 			Message: "not sent: delivery timeout expired while the batch was queued"}}
 	}
+	l.watchdog = watchdog{brokers: c.brokers}
 	pause := c.backoff()
 	for {
 		to := l.preferred
@@ -360,9 +362,12 @@ func storedResult(at *timestamppb.Timestamp, duplicate bool) Result {
 
 // callProduce sends the lane's request and validates its single result.
 func (l *lane) callProduce(ctx context.Context, s *server, records int, deadline time.Time) (*malachiv1.ProduceResult, *Error) {
-	ctx, cancel := context.WithTimeout(ctx, min(l.topic.client.cfg.RequestTimeout, time.Until(deadline)))
-	defer cancel()
-	resp, err := s.produce.Produce(ctx, &l.outgoing)
+	var resp *malachiv1.ProduceResponse
+	timeout := min(l.topic.client.cfg.RequestTimeout, time.Until(deadline))
+	err := l.watchdog.callWithin(ctx, s, 0, timeout, func(ctx context.Context, s *server) (err error) {
+		resp, err = s.produce.Produce(ctx, &l.outgoing)
+		return err
+	})
 	if err != nil {
 		return nil, AsError("produce", err)
 	}

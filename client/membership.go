@@ -13,8 +13,7 @@ import (
 	"github.com/malachilog/malachi/storage/group/member"
 )
 
-// maxPollWait plus RequestTimeout is how long a hung broker can delay a member,
-// and by default a consumer.
+// maxPollWait is short because a hung broker is only noticed once a poll is overdue.
 const maxPollWait = 4 * time.Second
 
 // membership makes the calls of one member id and feeds the responses to its
