@@ -147,7 +147,7 @@ func TestInteractiveProduceShowsNoProgress(t *testing.T) {
 	if got := s.ended(t, code); got != exit.Partly {
 		t.Errorf("exit %d", got)
 	}
-	s.await(t, "malachi: stored 2 records, left out 1 line")
+	s.await(t, "malachi: stored 2 records, skipped 1 line")
 	if strings.Contains(s.text(), terminal.ClearLine) {
 		t.Errorf("a line was cleared:\n%q", s.text())
 	}

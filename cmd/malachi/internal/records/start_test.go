@@ -43,8 +43,8 @@ func TestParseStart(t *testing.T) {
 func TestParsedTimeIsReported(t *testing.T) {
 	now := time.Date(2026, 2, 3, 4, 5, 6, 0, time.FixedZone("CET", 3600))
 	for in, want := range map[string]string{
-		"2026-01-31":           "malachi: --from 2026-01-31: taken as 2026-01-31T00:00:00+01:00 (local time); it counts when records arrived\n",
-		"2026-01-31T12:00:00Z": "malachi: --from 2026-01-31T12:00:00Z: taken as 2026-01-31T12:00:00Z; it counts when records arrived\n",
+		"2026-01-31":           "malachi: --from 2026-01-31: using append time 2026-01-31T00:00:00+01:00 (local time)\n",
+		"2026-01-31T12:00:00Z": "malachi: --from 2026-01-31T12:00:00Z: using append time 2026-01-31T12:00:00Z\n",
 		"earliest":             "",
 	} {
 		var out bytes.Buffer
