@@ -1,4 +1,4 @@
-// Package deploy checks what is deployed with, without a container engine.
+// Package deploy tests the deployment files without a container engine.
 package deploy
 
 import (

@@ -21,7 +21,7 @@ import (
 	"sigs.k8s.io/yaml"
 )
 
-// helm gives the program.
+// helm returns the path of the Helm binary.
 func helm(t *testing.T) string {
 	t.Helper()
 	path, err := filepath.Abs("../.tools/helm")
@@ -36,7 +36,7 @@ func helm(t *testing.T) string {
 	return path
 }
 
-// render gives what `helm template` prints, or how it refuses.
+// render returns the output of `helm template`, including errors.
 func render(t *testing.T, args ...string) (string, error) {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), helm(t), append([]string{"template", "logs", "helm/malachi", "--namespace", "prod", "--kube-version", "1.35.0"}, args...)...)
@@ -50,7 +50,7 @@ func render(t *testing.T, args ...string) (string, error) {
 	return string(out), nil
 }
 
-// objects are what a chart renders to, of each kind that it may have.
+// objects holds the Kubernetes objects of a rendered chart.
 type objects struct {
 	set      apps.StatefulSet
 	config   core.ConfigMap
@@ -222,7 +222,7 @@ func TestChartWorksAsSubchart(t *testing.T) {
 	}
 }
 
-// settings are values at the bounds of what the chart takes; the broker takes them, too.
+// settings are boundary values that both the chart and the broker must accept.
 var settings = []string{
 	`{"attributes": {"rack": "r7"}, "eager_heads": false, "profiling": true, "vnodes": 1, "election_timeout": "100ms", "replace_after": "1s", "split_after": "100ms",
 	  "segment_max_bytes": "64KiB", "segment_max_age": "1s", "journal_file_bytes": "16MiB", "journal_max_bytes": "64MiB", "disk_reserve": "1MiB",

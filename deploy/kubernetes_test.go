@@ -17,7 +17,7 @@ import (
 	"time"
 )
 
-// ports gives ports of this machine that were free a moment ago.
+// ports returns currently unused local ports.
 func ports(t *testing.T, n int) (out []string) {
 	t.Helper()
 	for range n {
@@ -38,7 +38,7 @@ type cluster struct {
 	client    http.Client
 }
 
-// call sends a request, and gives the status of the answer; 0: there was none.
+// call sends a request and returns the HTTP status, or 0 without a response.
 func (c *cluster) call(t *testing.T, method, path string) int {
 	t.Helper()
 	r, err := http.NewRequestWithContext(t.Context(), method, c.url+path, http.NoBody)
@@ -128,8 +128,7 @@ func kubernetes(t *testing.T) *cluster {
 	return nil
 }
 
-// TestChartInKubernetes installs the chart as examples have it, and changes what may be changed while it runs. Kubernetes changes no volumes of a StatefulSet: for these it is
-// deleted first, without its brokers.
+// TestChartInKubernetes installs and upgrades the examples, including the procedure for expanding volumes.
 func TestChartInKubernetes(t *testing.T) {
 	c := kubernetes(t)
 	for _, name := range []string{"bucket", "nvme", "single", "tls"} {

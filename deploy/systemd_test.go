@@ -24,7 +24,7 @@ func TestUnitDoesNotRestartAfterPermanentErrors(t *testing.T) {
 	for name, text := range map[string]string{
 		"gone.yaml":    "",
 		"unknown.yaml": "data: " + dir + "\nno_such_key: 1\n",
-		"refused.yaml": "data: " + filepath.Join(dir, "unknown.yaml") + "\nbootstrap: true\n", // which is no folder
+		"refused.yaml": "data: " + filepath.Join(dir, "unknown.yaml") + "\nbootstrap: true\n", // not a directory
 	} {
 		path := filepath.Join(dir, name)
 		if text != "" {

@@ -74,7 +74,8 @@ func killDemo(ctx context.Context, o options) (err error) {
 	if err := <-restarted; err != nil {
 		return err
 	}
-	fmt.Printf("loaded %d more; the broker was killed when %d of them were acknowledged, and started again: all acknowledged\n", second, target/2)
+	fmt.Printf("loaded %d more; the broker was killed when %d of them were acknowledged, "+
+		"and started again: all acknowledged\n", second, target/2)
 	r, err := verifyTopic(ctx, c, history, len(history)+target)
 	if err != nil {
 		return err

@@ -152,7 +152,8 @@ func (s *site) flushAndEvict(ctx context.Context) error {
 			}
 			// Only the empty open segments remain.
 			if left := dirSize(filepath.Join(s.folder, "first", "segments")); copies == 0 && left < 4096 {
-				s.logStep("%d segments are in the bucket, and no record is left on the broker's disk (%d bytes of segment files)", segments, left)
+				s.logStep("%d segments are in the bucket, "+
+					"and no record is left on the broker's disk (%d bytes of segment files)", segments, left)
 				if segments < s.mib/4 {
 					return fmt.Errorf("%d segments of %d MiB: they should be many", segments, s.mib)
 				}

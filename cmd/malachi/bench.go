@@ -44,9 +44,11 @@ exits with code 8.
 By default, producers send as fast as acknowledgements allow (closed loop). With
 --rate, they follow a fixed schedule (open loop), and latency is measured from
 the scheduled time.`,
-		Example: "  malachi bench --in-flight 1\n  malachi bench --record-bytes 256 --batch 100 --producers 32\n  malachi bench --rate 5000/s --topics 100 --consumers 1",
-		Args:    flags.NoArgs,
-		RunE:    func(cmd *cobra.Command, _ []string) error { return runBench(cmd.Context(), f, std) },
+		Example: "  malachi bench --in-flight 1\n" +
+			"  malachi bench --record-bytes 256 --batch 100 --producers 32\n" +
+			"  malachi bench --rate 5000/s --topics 100 --consumers 1",
+		Args: flags.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error { return runBench(cmd.Context(), f, std) },
 	}
 	fl := cmd.Flags()
 	fl.StringVar(&f.Server, "server", "", "base URL of a running broker (default: start one)")

@@ -20,7 +20,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 )
 
-// refusing answers every call with an error.
+// refusing fails every call.
 func refusing(metadata map[string]string, text string) http.Handler {
 	return rpc.Handler(rpc.Services{
 		Produce: malachiv1connect.UnimplementedProduceServiceHandler{}, Fetch: malachiv1connect.UnimplementedFetchServiceHandler{},

@@ -37,7 +37,7 @@ import (
 	"github.com/malachilog/malachi/storage/datadir"
 )
 
-// startLimit is how long a process may take to be ready on a busy machine; what it does take is not measured here.
+// startLimit is a generous bound on startup time for a busy machine.
 const startLimit = 30 * time.Second
 
 func TestMain(m *testing.M) {
@@ -136,7 +136,7 @@ func cmdGrab(ts *testscript.TestScript, _ bool, args []string) {
 	ts.Setenv(args[0], m[1])
 }
 
-// cmdNewer is `newer FOLDER`: make a data folder one of a later format.
+// cmdNewer is `newer DIR`: mark a data directory as having a newer format.
 func cmdNewer(ts *testscript.TestScript, _ bool, args []string) {
 	ts.Check(makeNewer(ts.MkAbs(args[0])))
 }
@@ -198,7 +198,7 @@ func cmdBusy(ts *testscript.TestScript, _ bool, args []string) {
 	})
 }
 
-// hashTree is a digest of every name and byte below a folder.
+// hashTree returns a digest of all names and contents in a directory.
 func hashTree(t *testing.T, folder string) string {
 	t.Helper()
 	h := sha256.New()
@@ -294,7 +294,7 @@ func TestPrintedCommandsWork(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// The restart command, from another folder, then everything that was printed.
+	// Run the restart command from another directory, then all printed commands.
 	start := func() (*exec.Cmd, *bytes.Buffer) {
 		again, said := exec.CommandContext(t.Context(), "sh", "-c", "exec "+restart), &bytes.Buffer{}
 		again.Dir, again.Stderr = t.TempDir(), said

@@ -18,7 +18,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 )
 
-// screen is a person's terminal: what is typed at keys, and what the program sees as its own.
+// screen is a pseudo-terminal. The test types into keys, and the program uses the other side.
 type screen struct {
 	keys, program *os.File
 
@@ -141,7 +141,7 @@ func TestInteractiveProduceShowsNoProgress(t *testing.T) {
 	}
 	s := newScreen(t)
 	code := s.run(t.Context(), "produce", "typed", "--key-sep", ":", "--on-error", "skip", "--server", server)
-	if _, err := s.keys.WriteString("a:1\nno key\nb:2\x04\x04"); err != nil { // an end behind a started line ends that, the next one the input
+	if _, err := s.keys.WriteString("a:1\nno key\nb:2\x04\x04"); err != nil { // the first EOF completes the line, and the second ends the input
 		t.Fatal(err)
 	}
 	if got := s.ended(t, code); got != exit.Partly {

@@ -14,7 +14,7 @@ import (
 	"go.opentelemetry.io/collector/otelcol"
 )
 
-// free gives an address of this machine where nobody listens.
+// free returns an unused loopback address.
 func free(t *testing.T) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -25,14 +25,14 @@ func free(t *testing.T) string {
 	return l.Addr().String()
 }
 
-// until waits for what a file is to hold.
+// until waits for a file to have the expected content.
 func until(t *testing.T, file string, want ...string) {
 	t.Helper()
 	var b []byte
 	tick := time.NewTicker(100 * time.Millisecond)
 	defer tick.Stop()
 	for range 300 {
-		b, _ = os.ReadFile(file) // it is not there at once
+		b, _ = os.ReadFile(file) // it may not exist yet
 		want = missing(string(b), want)
 		if len(want) == 0 {
 			return

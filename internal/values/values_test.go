@@ -108,7 +108,7 @@ func TestServerErrorsOmitPasswords(t *testing.T) {
 	}
 }
 
-// FuzzTyped: whatever is typed is read or refused, and what is shown is read again as the same.
+// FuzzTyped checks that parsing never panics and that formatted values round-trip.
 func FuzzTyped(f *testing.F) {
 	for _, s := range []string{"1h 30m", "1.5GiB", "010", "2026-01-31 12:00 Z", "15m ago", "-\u0250\u0250 ago", "1767225600.5", "today 3pm"} {
 		f.Add(s)

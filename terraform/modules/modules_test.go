@@ -96,7 +96,7 @@ func TestAWS(t *testing.T) {
 	}
 }
 
-// commands stand in for those of a machine. Each tells the file "log" that it was called; curl, apt-get and aws fail the first time.
+// commands are stubs that record their calls in the file "log". curl, apt-get and aws fail the first time.
 const commands = `#!/bin/bash
 name=${0##*/}
 echo "$name $*" >>"$ROOT/log"
@@ -110,7 +110,7 @@ mountpoint | getent) exit 1 ;;
 esac
 `
 
-// programs is a folder with what the scripts call: harmless programs of this machine, and stand-ins for the others.
+// programs creates a PATH directory with harmless real tools and stubs for the rest.
 func programs(t *testing.T) string {
 	t.Helper()
 	bin := t.TempDir()

@@ -110,7 +110,8 @@ func (c *cluster) requireLevel(ctx context.Context, level storage.Level, diags *
 		c.mu.Unlock()
 	}
 	if has > 0 && has < level {
-		diags.AddError(fmt.Sprintf("this needs feature level %d, but the cluster is at level %d: upgrade all brokers, then run `malachi cluster level %[1]d`", level, has), "")
+		diags.AddError(fmt.Sprintf("this needs feature level %d, but the cluster is at level %d: "+
+			"upgrade all brokers, then run `malachi cluster level %[1]d`", level, has), "")
 	}
 }
 
@@ -143,7 +144,8 @@ func (c *cluster) open(server, ca types.String) (attribute string, err error) {
 }
 
 // errUnknown means that the provider block depends on a resource in the same apply.
-var errUnknown = errors.New("the provider's server or tls_ca is known only after the apply: apply its dependencies first, with -target")
+var errUnknown = errors.New("the provider's server or tls_ca is known only after the apply: " +
+	"apply its dependencies first, with -target")
 
 // callWithRetry makes an idempotent call. It retries temporary errors until retryTimeout, and connection failures once per broker.
 func callWithRetry[Resp any](ctx context.Context, c *cluster, most time.Duration, op string, call func(context.Context) (Resp, error)) (Resp, error) {
@@ -176,8 +178,10 @@ func callWithRetry[Resp any](ctx context.Context, c *cluster, most time.Duration
 
 // hints holds advice for error reasons.
 var hints = map[v1.Reason]string{
-	v1.Reason_TOPIC_NOT_FOUND:   "create it, or reference it as in topic = malachi_topic.orders.name so that Terraform creates it first",
-	v1.Reason_POLICY_NOT_FOUND:  "create it, or reference it as in policy = malachi_storage_policy.week.name so that Terraform creates it first",
+	v1.Reason_TOPIC_NOT_FOUND: "create it, " +
+		"or reference it as in topic = malachi_topic.orders.name so that Terraform creates it first",
+	v1.Reason_POLICY_NOT_FOUND: "create it, or reference it as in policy = " +
+		"malachi_storage_policy.week.name so that Terraform creates it first",
 	v1.Reason_GROUP_HAS_MEMBERS: "malachi group reset and group delete have --force for that",
 }
 
@@ -216,7 +220,8 @@ func (f *failure) Error() string {
 	s := strings.ReplaceAll(storage.Text(errors.New(cmp.Or(f.call.Message, f.call.Op+": "+f.call.Code.String()))), "\n", "; ")
 	switch {
 	case f.call.Code == connect.CodeUnimplemented:
-		return fmt.Sprintf("%s: the server at %s does not implement this call: it is older than the provider, or not a Malachi broker", f.call.Op, f.servers)
+		return fmt.Sprintf("%s: the server at %s does not implement this call: "+
+			"it is older than the provider, or not a Malachi broker", f.call.Op, f.servers)
 	case f.call.Reason != v1.Reason_REASON_UNSPECIFIED:
 	case f.call.Code == connect.CodeDeadlineExceeded:
 		s = fmt.Sprintf("the broker at %s did not respond in time: %s", f.servers, s)

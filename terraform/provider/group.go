@@ -43,14 +43,17 @@ func (*group) Metadata(_ context.Context, _ resource.MetadataRequest, resp *reso
 func (*group) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
 	another := []planmodifier.String{stringplanmodifier.RequiresReplace()}
 	resp.Schema = schema.Schema{
-		Description: "A consumer group, created at a start position before any consumer joins. Import it as `TOPIC/GROUP`. " +
-			"To recreate it when its topic is replaced, set `lifecycle { replace_triggered_by = [malachi_topic.orders.uid] }`.",
+		Description: "A consumer group, created at a start position before any consumer joins. " +
+			"Import it as `TOPIC/GROUP`. " +
+			"To recreate it when its topic is replaced, " +
+			"set `lifecycle { replace_triggered_by = [malachi_topic.orders.uid] }`.",
 		Attributes: map[string]schema.Attribute{
 			"topic": schema.StringAttribute{Required: true, Validators: []validator.String{rule(metadata.ValidTopicName)}, PlanModifiers: another, Description: "Topic name."},
 			"group": schema.StringAttribute{Required: true, Validators: []validator.String{rule(metadata.ValidGroupName)}, PlanModifiers: another, Description: "Group name. It follows the rules for topic names."},
 			"start": schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: []planmodifier.String{stringplanmodifier.UseStateForUnknown()}, Validators: []validator.String{rule(func(s string) error { _, err := parseStart(s); return err })},
 				Description: "Start position: `earliest` (the default), `latest`, or a time such as `2026-01-31T12:00:00Z`. " +
-					"A change resets the group, and requires stopped consumers. The first value after an import resets nothing."},
+					"A change resets the group, and requires stopped consumers. " +
+					"The first value after an import resets nothing."},
 		},
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// freePorts finds the first of n ports in a row that nobody has.
+// freePorts returns the first of n consecutive unused ports.
 func freePorts(t *testing.T, n int) int {
 	t.Helper()
 	for range 100 {

@@ -53,8 +53,9 @@ func (*policy) Schema(_ context.Context, _ resource.SchemaRequest, resp *resourc
 		}
 	}
 	resp.Schema = schema.Schema{
-		Description: "A policy. Unset attributes are inherited from `default`, which always exists. Import a policy by its name.",
-		Attributes:  attributes,
+		Description: "A policy. Unset attributes are inherited from `default`, " +
+			"which always exists. Import a policy by its name.",
+		Attributes: attributes,
 	}
 }
 
@@ -353,8 +354,10 @@ func (p *policy) Delete(ctx context.Context, req resource.DeleteRequest, resp *r
 	switch reasonOf(err) {
 	case v1.Reason_POLICY_NOT_FOUND:
 	case v1.Reason_CONFLICT:
-		resp.Diagnostics.AddError(errorText(err)+": bind them to another policy and apply that first. To do both in one apply, or to rename the policy, "+
-			"first apply lifecycle { create_before_destroy = true }. To destroy the topics too, reference the policy in them", "")
+		resp.Diagnostics.AddError(errorText(err)+": bind them to another policy and apply that first. "+
+			"To do both in one apply, or to rename the policy, "+
+			"first apply lifecycle { create_before_destroy = true }. "+
+			"To destroy the topics too, reference the policy in them", "")
 	default:
 		if err != nil {
 			resp.Diagnostics.AddError(errorText(err), "")

@@ -21,7 +21,7 @@ import (
 	"github.com/malachilog/malachi/client/clienttest"
 )
 
-// program is the name by which Terraform finds a provider. The test's own program has it, too, in a folder of its own: so what Terraform starts is what is tested.
+// program is the provider's file name. The test binary is installed under it, so that Terraform runs the code under test.
 const program = "terraform-provider-malachi"
 
 func TestMain(m *testing.M) {
@@ -35,7 +35,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// workspace is a folder with a configuration, on which the installed terraform works.
+// workspace is a directory with a Terraform configuration.
 type workspace struct {
 	*testing.T
 	cli, folder string
@@ -111,7 +111,7 @@ func (w *workspace) file(name, text string) {
 
 var wrapped = regexp.MustCompile(`\s+`)
 
-// terraform runs a command, which must end with this code. Its output comes without line ends: Terraform breaks lines as it likes.
+// terraform runs a command and checks its exit code. It returns the output without Terraform's line wrapping.
 func (w *workspace) terraform(code int, args ...string) string {
 	w.Helper()
 	cmd := exec.CommandContext(w.Context(), w.cli, args...)

@@ -51,7 +51,8 @@ func (*topic) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 		Description: "A topic. Import it by its name.",
 		Attributes: map[string]schema.Attribute{
 			"name": schema.StringAttribute{Required: true, Validators: []validator.String{rule(metadata.ValidTopicName)}, PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()},
-				Description: "1 to 249 letters, digits, `.`, `_` or `-`, starting with a letter or digit. A change replaces the topic and deletes its records."},
+				Description: "1 to 249 letters, digits, `.`, `_` or `-`, starting with a letter or digit. " +
+					"A change replaces the topic and deletes its records."},
 			"ranges": schema.Int64Attribute{Optional: true, Computed: true, PlanModifiers: []planmodifier.Int64{int64planmodifier.UseStateForUnknown()},
 				Description: "Minimum number of ranges: a power of two, up to 256 at creation and 2048 later. Defaults to 1. " +
 					"A change splits or merges ranges online. Automatic splits are not drift."},
@@ -191,7 +192,8 @@ func (t *topic) planDelete(ctx context.Context, name, otherwise string, diags *d
 		records = fmt.Sprintf(" with %d records", n)
 	}
 	if found.GetTopic().GetDeletionProtection() {
-		diags.AddError(fmt.Sprintf("topic %s%s is protected: to delete it, set deletion_protection = false and run terraform apply first%s", name, records, otherwise), "")
+		diags.AddError(fmt.Sprintf("topic %s%s is protected: to delete it, "+
+			"set deletion_protection = false and run terraform apply first%s", name, records, otherwise), "")
 	} else if records != "" {
 		diags.AddWarning(fmt.Sprintf("topic %s%s will be deleted; this cannot be undone", name, records), "")
 	}
@@ -213,7 +215,8 @@ func (t *topic) planBind(ctx context.Context, name, policy string, diags *diag.D
 	})
 	switch {
 	case reasonOf(err) == v1.Reason_POLICY_NOT_FOUND:
-		diags.AddAttributeWarning(path.Root("policy"), fmt.Sprintf("policy %q does not exist yet, so data loss in topic %s was not checked. If Terraform creates it, reference it as in policy = malachi_storage_policy.week.name", policy, name), "")
+		diags.AddAttributeWarning(path.Root("policy"), fmt.Sprintf("policy %q does not exist yet, so data loss in topic %s was not checked. "+
+			"If Terraform creates it, reference it as in policy = malachi_storage_policy.week.name", policy, name), "")
 	case err != nil:
 		diags.AddAttributeError(path.Root("policy"), errorText(err), "")
 	default:

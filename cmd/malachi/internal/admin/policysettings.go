@@ -21,7 +21,8 @@ func confirmZeroRetention(ctx context.Context, std terminal.Streams, yes bool, s
 	if !settings.KeepNothing(s) {
 		return nil
 	}
-	terminal.Say(std.Err, "malachi: a retention of 0 deletes all records of %s as soon as their segments are sealed; off keeps them", of)
+	terminal.Say(std.Err, "malachi: a retention of 0 deletes all records of %s as soon as their segments are sealed; "+
+		"off keeps them", of)
 	return flags.Confirm(ctx, std, yes, "Delete them? This cannot be undone.")
 }
 

@@ -95,7 +95,8 @@ func listBlocked(cmd *cobra.Command, std terminal.Streams, format string) error 
 		}
 	})
 	if silent := resp.GetUnansweredVnodes(); err == nil && len(silent) > 0 { // an incomplete list must not look complete
-		err = fmt.Errorf("%d metadata shards did not respond (%s), so the list may be incomplete; see malachi cluster status: %w",
+		err = fmt.Errorf("%d metadata shards did not respond (%s), "+
+			"so the list may be incomplete; see malachi cluster status: %w",
 			len(silent), joinNumbers(silent), storage.ErrUnavailable)
 	}
 	return err

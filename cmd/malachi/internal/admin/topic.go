@@ -337,7 +337,8 @@ confirmation or --yes.`,
 		}
 		name := found.GetTopic().GetName()
 		if found.GetTopic().GetDeletionProtection() {
-			return fmt.Errorf("topic %s is protected: to delete it, run malachi topic update %s --deletion-protection=false first: %w", name, name, storage.ErrConflict)
+			return fmt.Errorf("topic %s is protected: to delete it, "+
+				"run malachi topic update %s --deletion-protection=false first: %w", name, name, storage.ErrConflict)
 		}
 		if err := flags.Confirm(cmd.Context(), std, yes, "Delete topic "+name+" and all its records? This cannot be undone."); err != nil {
 			return err

@@ -94,7 +94,7 @@ func figures(t *testing.T, r *Report, want bool) {
 	}
 }
 
-// liar spoils what a reader yields.
+// liar corrupts or drops a consumer's records.
 type liar struct {
 	reader
 	spoil func(*client.Record) (keep bool)

@@ -50,7 +50,8 @@ func splitTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 		}
 		during, between := longestWrites(changes, writes)
 		w := newRow("longest write during a split or merge, p99", quantile(during, 99), "ms", 100, 1, true)
-		w.Note = fmt.Sprintf("three brokers, %d records/s to the range; %d splits and merges, median %.0f ms, longest %.0f ms; between them p99 %.0f ms", perSecond, len(changes),
+		w.Note = fmt.Sprintf("three brokers, %d records/s to the range; %d splits and merges, "+
+			"median %.0f ms, longest %.0f ms; between them p99 %.0f ms", perSecond, len(changes),
 			quantile(during, 50), quantile(during, 100), quantile(between, 99))
 		rows = []Row{w}
 		return nil

@@ -140,7 +140,8 @@ func coldTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 		}
 		r := newRow("cold read", median(reads), "MB/s", min(median(local), median(streams)), 0.8, false)
 		r.Runs = repeats
-		r.Note = fmt.Sprintf("1 SDK consumer, %d objects; against the smaller of the same from local copies, %.0f MB/s, and of a bare stream of the objects, %.0f MB/s",
+		r.Note = fmt.Sprintf("1 SDK consumer, %d objects; against the smaller of the same from local copies, "+
+			"%.0f MB/s, and of a bare stream of the objects, %.0f MB/s",
 			len(all), median(local), median(streams))
 		rows = []Row{r}
 		return nil

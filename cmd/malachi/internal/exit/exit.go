@@ -194,7 +194,8 @@ func (e *callError) Error() string {
 	}
 	if errors.Is(e.err, client.ErrOtherName) {
 		why := strings.TrimPrefix(e.err.Message, client.ErrOtherName.Error()+": ")
-		return fmt.Sprintf("the certificate of the broker at %s is not valid for that name: use one of its names in --server (%s)", e.server, why)
+		return fmt.Sprintf("the certificate of the broker at %s is not valid for that name: "+
+			"use one of its names in --server (%s)", e.server, why)
 	}
 	if errors.Is(e.err, client.ErrUntrusted) {
 		why := strings.TrimPrefix(e.err.Message, client.ErrUntrusted.Error()+": ")

@@ -56,8 +56,9 @@ deletes, checksums, clock and lifecycle rules. Run it with the brokers'
 credentials; no broker is needed. It writes and removes about 5 MiB.
 
 Exit code 8 means that a check failed.`,
-		Example: "  malachi doctor bucket 's3://my-logs/malachi?region=eu-central-1'\n  malachi doctor bucket dir:/mnt/backup",
-		Args:    flags.OneArg("bucket's URL"),
+		Example: "  malachi doctor bucket 's3://my-logs/malachi?region=eu-central-1'\n" +
+			"  malachi doctor bucket dir:/mnt/backup",
+		Args: flags.OneArg("bucket's URL"),
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {

@@ -226,7 +226,8 @@ func (m *machine) checkReadiness(ctx context.Context) {
 	first, more, _ := strings.Cut(strings.TrimSpace(text), "\n")
 	switch {
 	case err != nil:
-		m.addFinding("readiness", doctor.Fault, "the broker is running but /readyz failed: %v. If it hangs, save its log and `malachi debug bundle`, then restart it", err)
+		m.addFinding("readiness", doctor.Fault, "the broker is running but /readyz failed: %v. If it hangs, "+
+			"save its log and `malachi debug bundle`, then restart it", err)
 	case status != http.StatusOK:
 		m.addFinding("readiness", doctor.Warning, "%s", first)
 	case more != "":

@@ -39,8 +39,9 @@ It adds the segments, ranges, topics, consumer groups and policies that only the
 buckets have, shows a plan, and asks for confirmation.
 
 Empty the data directories of the lost brokers before you start them again.`,
-		Example: "  malachi cluster recover --config /etc/malachi/server.yaml --plan\n  malachi cluster recover --data /var/lib/malachi",
-		Args:    flags.NoArgs,
+		Example: "  malachi cluster recover --config /etc/malachi/server.yaml --plan\n" +
+			"  malachi cluster recover --data /var/lib/malachi",
+		Args: flags.NoArgs,
 	}
 	cmd.Flags().VarP(flags.Path(&config, ""), "config", "c", "the broker's configuration `FILE`")
 	cmd.Flags().Var(flags.Path(&data, ""), "data", "data directory `DIR`, instead of --config")
@@ -86,7 +87,8 @@ Empty the data directories of the lost brokers before you start them again.`,
 		}
 		terminal.Say(std.Err, "recovered. The previous Raft directory is in %s: delete it once the cluster is healthy.", done.Backup)
 		terminal.Say(std.Err, "Next, start this broker. Then start the others with empty data directories.")
-		terminal.Say(std.Err, "Writes resume when there are enough brokers. To write sooner, run malachi policy update default --replication-factor 1")
+		terminal.Say(std.Err, "Writes resume when there are enough brokers. To write sooner, "+
+			"run malachi policy update default --replication-factor 1")
 		return nil
 	}
 	return cmd
@@ -134,7 +136,8 @@ func printRecoveryPlan(out io.Writer, r broker.Recovery) {
 		terminal.Say(out, "Raft groups whose only voters are other survivors: %s. Run this command on those brokers too", strings.Join(r.Elsewhere, ", "))
 	}
 	if len(r.Followed) > 0 {
-		terminal.Say(out, "Raft groups whose voters are all lost: %s. They resume from this broker's state and may lack the latest changes", strings.Join(r.Followed, ", "))
+		terminal.Say(out, "Raft groups whose voters are all lost: %s. "+
+			"They resume from this broker's state and may lack the latest changes", strings.Join(r.Followed, ", "))
 	}
 	terminal.Say(out, "its metadata ends at term %d, entry %d. If several brokers survive, run --plan on each\n"+
 		"and recover the one with the highest term, then entry", r.Term, r.Entry)
@@ -154,7 +157,8 @@ func printRecoveryPlan(out io.Writer, r broker.Recovery) {
 	hurt(r.Lost, "with no surviving replica")
 	printMerged(out, r.Merged)
 	if len(r.GivenUp) > 0 {
-		terminal.Say(out, "EMPTY the data directories of the lost brokers before you start them, or they could revive the old cluster.")
+		terminal.Say(out, "EMPTY the data directories of the lost brokers before you start them, "+
+			"or they could revive the old cluster.")
 	}
 }
 

@@ -66,7 +66,8 @@ batches were skipped.`,
 		Args: flags.SomeArgs("topic"),
 	}
 	fl := cmd.Flags()
-	fl.StringVar(&f.from, "from", "earliest", "start `POSITION`: earliest, latest, a cursor, or an append time such as 2026-01-31T12:00:00Z, yesterday or -15m")
+	fl.StringVar(&f.from, "from", "earliest", "start `POSITION`: earliest, latest, a cursor, "+
+		"or an append time such as 2026-01-31T12:00:00Z, yesterday or -15m")
 	fl.StringVar(&f.until, "until", "", "stop before this append `TIME`; a future time means now")
 	fl.VarP(flags.Count(&f.count, 0), "count", "n", "stop after `N` records of each topic")
 	fl.BoolVar(&f.exitAtEnd, "exit-at-end", false, "stop at the current end of the topic")

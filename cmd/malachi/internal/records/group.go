@@ -112,7 +112,8 @@ func (r *reader) warnIfFromIgnored(ctx context.Context, f consumeFlags) {
 		return
 	}
 	if _, err := r.session.Groups().DescribeGroup(ctx, &malachiv1.DescribeGroupRequest{Topic: r.topic, Group: f.group}); err == nil {
-		terminal.Say(r.std.Err, "malachi: --from is ignored because the group exists. To move it, run malachi group reset %s %s --to %s", r.topic, f.group, f.from)
+		terminal.Say(r.std.Err, "malachi: --from is ignored because the group exists. "+
+			"To move it, run malachi group reset %s %s --to %s", r.topic, f.group, f.from)
 	}
 }
 
@@ -151,7 +152,8 @@ func commitWritten(ctx context.Context, m *client.Member) error {
 func (r *reader) reportAssignment(group string, a client.Assigned) {
 	switch {
 	case a.Ranges == 0 && a.Coming == 0 && a.Members > 1:
-		terminal.Say(r.std.Err, "malachi: group %s has more members than %s has ranges, so this one is idle; see malachi topic update %s --ranges N", group, r.topic, r.topic)
+		terminal.Say(r.std.Err, "malachi: group %s has more members than %s has ranges, "+
+			"so this one is idle; see malachi topic update %s --ranges N", group, r.topic, r.topic)
 	case a.Ranges == 0:
 		terminal.Say(r.std.Err, "malachi: group %s: waiting for other members to release %s of %s", group, terminal.Count(int64(a.Coming), "range"), r.topic)
 	default:

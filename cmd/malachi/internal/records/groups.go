@@ -147,7 +147,8 @@ func newGroupReset(std terminal.Streams) *cobra.Command {
 
 Stop the members first, or pass --force. Running consumers then rejoin
 automatically and continue from the new position.`,
-		Example: "  malachi group reset orders billing --to earliest --dry-run\n  malachi group reset orders billing --to -2h", Args: flags.TopicAnd("group", 1), ValidArgsFunction: completeGroup}
+		Example: "  malachi group reset orders billing --to earliest --dry-run\n" +
+			"  malachi group reset orders billing --to -2h", Args: flags.TopicAnd("group", 1), ValidArgsFunction: completeGroup}
 	cmd.Flags().StringVar(&to, "to", "", "new `POSITION`: earliest, latest, a cursor, or an append time such as 2026-01-31 or -15m")
 	cmd.Flags().BoolVar(&force, "force", false, "reset the group even if it has members")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show the result without changing the group")

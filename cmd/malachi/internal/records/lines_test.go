@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// readLines gives all lines; one that is refused is "!".
+// readLines returns all lines, with "!" for a refused one.
 func readLines(t *testing.T, r io.Reader, most int, raw bool) (got []string) {
 	t.Helper()
 	l := newLines(r, most, raw)
@@ -49,7 +49,7 @@ func TestLinesNormalizeEncodingAndLineEnds(t *testing.T) {
 		"\xff\x00\r\n":                      {"\xff\x00\r"}, // data, of which the carriage return may be a part
 		"a\r":                               {"a\r"},
 		"\ufeffa:1\n":                       {"a:1"},
-		"\ufeffa\r\n\ufeffb\r\n":            {"a", "b"}, // two files, one behind the other
+		"\ufeffa\r\n\ufeffb\r\n":            {"a", "b"}, // two concatenated files
 		"\ufeff":                            nil,
 		"\ufeff\n":                          {""},
 		"a\n\ufeff":                         {"a"},

@@ -99,7 +99,7 @@ func TestEnvironmentWinsOverTheFile(t *testing.T) {
 	}
 }
 
-// A bad configuration never starts: every case is refused as usage, with all of its faults at once.
+// Every case is a usage error that lists all problems.
 func TestBadConfigurationIsRefused(t *testing.T) {
 	inv.Covers(t, "INV-O5")
 	for name, c := range map[string]struct {
