@@ -1,0 +1,53 @@
+package ops
+
+import (
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+func TestManualLinksResolve(t *testing.T) {
+	var pages []string
+	for _, pattern := range []string{"../../*.md", "../../docs/*.md", "../../docs/reference/*.md"} {
+		matches, err := filepath.Glob(pattern)
+		if err != nil || len(matches) == 0 {
+			t.Fatalf("no pages match %s: %v", pattern, err)
+		}
+		pages = append(pages, matches...)
+	}
+	relativeLink := regexp.MustCompile(`\]\(([^():\s]+)\)`)
+	for _, page := range pages {
+		text, err := os.ReadFile(page)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, link := range relativeLink.FindAllStringSubmatch(string(text), -1) {
+			file, anchor, _ := strings.Cut(link[1], "#")
+			target := page
+			if file != "" {
+				target = filepath.Join(filepath.Dir(page), file)
+			}
+			if _, err := os.Stat(target); err != nil || anchor != "" && !hasHeading(t, target, anchor) {
+				t.Errorf("%s has a broken link to %s", page, link[1])
+			}
+		}
+	}
+}
+
+// hasHeading reports whether a Markdown page has a heading with this anchor.
+func hasHeading(t *testing.T, page, anchor string) bool {
+	t.Helper()
+	text, err := os.ReadFile(page)
+	if err != nil {
+		t.Fatal(err)
+	}
+	punctuation := regexp.MustCompile(`^#+ |[^\w -]`)
+	for line := range strings.Lines(strings.ToLower(string(text))) {
+		if line[0] == '#' && strings.ReplaceAll(punctuation.ReplaceAllString(line, ""), " ", "-") == anchor {
+			return true
+		}
+	}
+	return false
+}
