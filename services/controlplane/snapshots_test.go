@@ -99,7 +99,7 @@ func TestRecoverAQuietFolder(t *testing.T) {
 	}
 }
 
-// TestForeignFoldersStay: what else lies in the raft folder, such as lost+found of a volume or somebody's photos, is left alone, whatever it looks like.
+// TestForeignFoldersStay: what else lies in the Raft directory, such as lost+found of a volume or somebody's photos, is left alone, whatever it looks like.
 func TestForeignFoldersStay(t *testing.T) {
 	inv.Covers(t, "INV-R16")
 	n := newNode(t)

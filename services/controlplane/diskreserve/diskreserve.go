@@ -1,11 +1,8 @@
-// Package diskreserve keeps the Raft log writable on a full disk, and where descriptors run out. The Raft library ends the process when its storage fails, and a disk
-// that others have filled to the last byte would take the reads with it.
+// Package diskreserve keeps the process alive when the Raft log runs out of disk space or file descriptors. Dragonboat crashes on storage errors, which would also stop reads.
 //
-// A spare file holds space in the library's folder. Where a write finds none, the file gives up a piece and the write goes on. Once all of it is gone the
-// write waits until there is space again: its groups stand still, which is what a broker that cannot write has to offer them, and nothing is lost. A write that has
-// failed otherwise, and a sync, are never tried again.
+// A reserve file holds space in the Raft directory. When a write fails for lack of space, the file shrinks and the write is retried. Once the reserve is exhausted, writes block until space is freed. Other write errors and failed syncs are never retried.
 //
-// A Room is safe for concurrent use. It starts no goroutine but in Run. After a crash the spare file is there, whole or in part, or not, and holds nothing.
+// A Reserve is safe for concurrent use. The file holds no data, so its state after a crash does not matter.
 package diskreserve
 
 import (
@@ -24,34 +21,33 @@ import (
 )
 
 const (
-	// Bytes is the size of the spare file: hours of what a cluster notes of itself while nobody makes anything new.
+	// Bytes is the size of the reserve file, enough for hours of background metadata writes.
 	Bytes = 16 << 20
-	// piece is what a write that finds no space is given.
+	// piece is how much space is released for a failed write.
 	piece = 1 << 20
-	// lookEvery is how often the spare file is filled up, if there is space, and how often a write that waits for some is tried again.
+	// lookEvery is the interval for refilling the reserve and retrying blocked writes.
 	lookEvery = time.Second
 )
 
-// Room is the space of one folder.
+// Room is the reserved space of one directory.
 type Room struct {
 	path  string
 	spare datadir.Spare
 	log   *slog.Logger
 
 	mu      sync.Mutex
-	left    int64 // in the spare file
-	short   bool  // space was given up, or is waited for, since the file was whole
-	waiting int   // writes that found none at all
+	left    int64 // size of the reserve file
+	short   bool  // the disk filled up and the reserve has not been refilled
+	waiting int   // blocked writes
 	ending  bool
-	stuck   chan struct{} // closed when the end has to wait for one of them
+	stuck   chan struct{} // closed if a blocked write holds up shutdown
 }
 
-// Open takes up what an earlier process has left in the folder at path. On a full disk it gives up a piece: what comes next, before the library does, does not
-// wait. From now on until Close the library's writes below path find room.
+// Open protects dragonboat's writes under path until Close, reusing any existing reserve file. On a full disk it releases some space immediately, because startup writes are not retried.
 func Open(path string, folder vfs.FS, log *slog.Logger) (*Room, error) {
 	path, err := filepath.Abs(path)
 	if err != nil {
-		return nil, fmt.Errorf("look at the spare file: %w", err)
+		return nil, fmt.Errorf("stat the reserve file: %w", err)
 	}
 	r := &Room{path: path, spare: datadir.Spare{FS: folder, Name: "SPARE", Bytes: Bytes}, log: log, stuck: make(chan struct{})}
 	if r.left, err = r.spare.Remaining(); err != nil {
@@ -66,24 +62,24 @@ func Open(path string, folder vfs.FS, log *slog.Logger) (*Room, error) {
 	return r, nil
 }
 
-// Close ends the room. The library must have been closed.
+// Close stops protecting writes. Dragonboat must already be closed.
 func (r *Room) Close() { rooms.CompareAndDelete(r.path, r) }
 
-// Short reports whether the disk has no space beyond what is kept for the log: nothing new should be begun.
+// Short reports whether only reserved space is left, so no new work should start.
 func (r *Room) Short() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.short
 }
 
-// Run fills the spare file up whenever there is ample space, until ctx ends.
+// Run refills the reserve periodically until ctx ends.
 func (r *Room) Run(ctx context.Context) {
 	tick := time.NewTicker(lookEvery)
 	defer tick.Stop()
 	for failed := false; ; {
 		err := r.Fill()
 		if err != nil && !failed {
-			r.log.WarnContext(ctx, "no room is kept for the Raft log on a full disk", "error", err)
+			r.log.WarnContext(ctx, "cannot reserve disk space for the Raft log", "error", err)
 		}
 		failed = err != nil
 		select {
@@ -94,7 +90,7 @@ func (r *Room) Run(ctx context.Context) {
 	}
 }
 
-// Fill fills the spare file up, if four times of it are free.
+// Fill refills the reserve if four times its size is free.
 func (r *Room) Fill() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -109,18 +105,18 @@ func (r *Room) Fill() error {
 	return err
 }
 
-// give makes room for a write that found none, or waits.
+// give frees part of the reserve for a failed write, or waits if none is left.
 func (r *Room) give() {
 	r.mu.Lock()
 	if !r.short {
 		r.short = true
-		r.log.Error("the disk of the Raft log is full: free some space; what is there can be read", "kept_bytes", r.left)
+		r.log.Error("the disk of the Raft log is full: free some space; existing data is still readable", "kept_bytes", r.left)
 	}
 	if r.left > 0 {
 		defer r.mu.Unlock()
 		r.left = max(0, r.left-piece)
 		if err := r.spare.Shrink(r.left); err != nil {
-			r.log.Warn("the spare file gives nothing up", "error", err)
+			r.log.Warn("cannot shrink the reserve file", "error", err)
 		}
 		return
 	}
@@ -128,7 +124,7 @@ func (r *Room) give() {
 	r.pause(lookEvery)
 }
 
-// pause waits for something that others have taken.
+// pause waits before a blocked write is retried.
 func (r *Room) pause(d time.Duration) {
 	r.mu.Lock()
 	r.waiting++
@@ -140,7 +136,7 @@ func (r *Room) pause(d time.Duration) {
 	r.mu.Unlock()
 }
 
-// End says that the library is being closed.
+// End signals that dragonboat is closing.
 func (r *Room) End() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -158,10 +154,10 @@ func (r *Room) endStuck() {
 	}
 }
 
-// Stuck is closed when, after End, a write waits for space: the library cannot be closed before there is some.
+// Stuck returns a channel that is closed if a write blocks after BeginShutdown.
 func (r *Room) Stuck() <-chan struct{} { return r.stuck }
 
-// write repeats a call until the disk has room for it, and the process a descriptor. The call must have changed nothing where it finds none.
+// write retries a call while disk space or file descriptors are exhausted. The call must be safe to repeat.
 func (r *Room) write(call func() error) error {
 	for {
 		err := call()

@@ -11,11 +11,9 @@ import (
 	raftfs "github.com/lni/vfs"
 )
 
-// The Raft library takes no other file system than its own, and that of its log: it ends with "invalid fs". So both are replaced for the whole process, once, by
-// ones that do the same and find room below the folders of open Rooms. The versions of both libraries are pinned, and the test of a full disk sees to it that they
-// come this way.
+// Dragonboat rejects custom file systems with "invalid fs", so its default file system and that of its log store are replaced process-wide. Both library versions are pinned, and the full-disk test verifies the hook.
 var (
-	rooms       sync.Map // path -> *Room
+	rooms       sync.Map // path -> *Reserve
 	installOnce sync.Once
 )
 
@@ -29,7 +27,7 @@ func install() {
 	})
 }
 
-// roomOf is the room that holds a file, or nil.
+// roomOf returns the Reserve that covers a file, or nil.
 func roomOf(name string) *Room {
 	for dir := filepath.Dir(name); ; dir = filepath.Dir(dir) {
 		if r, ok := rooms.Load(dir); ok {
@@ -41,7 +39,7 @@ func roomOf(name string) *Room {
 	}
 }
 
-// change carries out a call that needs space for a name.
+// change runs a directory operation, using the reserve if needed.
 func change(name string, call func() error) error {
 	if r := roomOf(name); r != nil {
 		return r.write(call)
@@ -49,7 +47,7 @@ func change(name string, call func() error) error {
 	return call()
 }
 
-// open carries out a call that opens a file for writing, and has its writes find room.
+// open opens a file whose writes use the reserve.
 func open[F any](name string, call func() (F, error)) (F, error) {
 	var f, none F
 	err := change(name, func() (err error) {
@@ -67,7 +65,7 @@ func open[F any](name string, call func() (F, error)) (F, error) {
 	return f, nil
 }
 
-// file is open for writing. The log asks for its descriptor, with which it syncs.
+// file is a writable file. It exposes its descriptor, which the log store uses to sync.
 type file struct {
 	*os.File
 	room *Room
@@ -77,7 +75,7 @@ type file struct {
 func (f *file) Write(b []byte) (done int, err error) {
 	err = f.room.write(func() error {
 		n, err := f.File.Write(b[done:])
-		done += n // what fitted is there
+		done += n // resume after a partial write
 		return err
 	})
 	return done, err
@@ -96,10 +94,10 @@ func (f *file) WriteAt(b []byte, off int64) (done int, err error) {
 // WriteString implements io.StringWriter.
 func (f *file) WriteString(s string) (int, error) { return f.Write([]byte(s)) }
 
-// ReadFrom implements io.ReaderFrom: that of the file itself would go past Write.
+// ReadFrom implements io.ReaderFrom. The embedded method would bypass Write.
 func (f *file) ReadFrom(r io.Reader) (int64, error) { return io.Copy(struct{ io.Writer }{f}, r) }
 
-// raftFiles is for snapshots and for what the library notes of itself.
+// raftFiles is the file system for snapshots and dragonboat's own files.
 type raftFiles struct{ raftfs.FS }
 
 // Open implements raftfs.FS.
@@ -159,7 +157,7 @@ func (s raftFiles) MkdirAll(dir string, perm os.FileMode) error {
 	return change(dir, func() error { return s.FS.MkdirAll(dir, perm) })
 }
 
-// logFiles is for the log.
+// logFiles is the file system for the log store.
 type logFiles struct{ logfs.FS }
 
 // Open implements logfs.FS.

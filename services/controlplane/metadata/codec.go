@@ -13,7 +13,7 @@ import (
 
 var deterministic = proto.MarshalOptions{Deterministic: true}
 
-// Encode makes the bytes of a log entry. storage.ErrTooLarge beyond MaxCommandBytes.
+// Encode serializes a command as a log entry. It returns storage.ErrTooLarge above MaxCommandBytes.
 func Encode(cmd Command) ([]byte, error) {
 	p := &intrav1.MetadataCommand{Level: uint32(LevelOf(cmd))}
 	switch c := cmd.(type) {
@@ -95,9 +95,7 @@ func sealToProto(c *SealSegment) *intrav1.SealSegment {
 	return p
 }
 
-// decode reads a log entry. A level above ours or a command that we do not know is storage.ErrNewerFormat; bytes that are no
-// command at all are storage.ErrCorrupt. A known command whose ids are malformed decodes to a nil Command: every replica refuses it
-// alike.
+// decode parses a log entry. It returns storage.ErrNewerFormat for an unsupported level or command, and storage.ErrCorrupt for unparsable bytes. A known command with malformed IDs decodes to nil, which every replica rejects identically.
 func decode(entry []byte, understood storage.Level, st *state) (Command, storage.Level, error) {
 	var p intrav1.MetadataCommand
 	if err := proto.Unmarshal(entry, &p); err != nil {
@@ -105,7 +103,7 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 	}
 	level := storage.Level(p.Level)
 	if level > understood {
-		return nil, level, fmt.Errorf("metadata command of level %d, this process understands %d: %w", level, understood,
+		return nil, level, fmt.Errorf("metadata command requires feature level %d, but this version supports %d: %w", level, understood,
 			storage.ErrNewerFormat)
 	}
 	d := decoder{commons: st.commons, allowed: allowedAt(st.level)}
@@ -161,7 +159,7 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 		if cmd = d.imports(b); cmd != nil {
 			break
 		}
-		return nil, level, fmt.Errorf("metadata command of level %d that this process does not know: %w", level, storage.ErrNewerFormat)
+		return nil, level, fmt.Errorf("unknown metadata command at feature level %d: %w", level, storage.ErrNewerFormat)
 	}
 	if d.bad {
 		return nil, level, nil
@@ -169,10 +167,10 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 	return cmd, level, nil
 }
 
-// decoder notes whether anything was malformed.
+// decoder converts protobuf messages and records whether any field was malformed.
 type decoder struct {
 	bad     bool
-	commons *commons // of the state that the decoded is for; nil: it is for none
+	commons *commons // of the target state, or nil
 	allowed allowed
 }
 
@@ -248,7 +246,7 @@ func (d *decoder) seal(c *intrav1.SealSegment) *SealSegment {
 	return s
 }
 
-// encode makes the bytes of a Raft result.
+// encode serializes a Raft result.
 func (r Result) encode() []byte {
 	p := &intrav1.MetadataResult{Outcome: intrav1.Outcome(r.Outcome), Already: r.Already,
 		Uid: optionalUID(r.UID), MetaVersion: r.MetaVersion, Segment: segmentToProto(r.Segment), Next: segmentToProto(r.Next),
@@ -263,10 +261,10 @@ func (r Result) encode() []byte {
 	return b
 }
 
-// Encode makes the bytes in which a replica answers.
+// Encode serializes the result.
 func (r Result) Encode() []byte { return r.encode() }
 
-// DecodeResult reads what Result.Encode wrote, for a command on range rng (zero if the command names none).
+// DecodeResult parses the output of Result.Encode. rng is the command's range, or zero if it has none.
 func DecodeResult(b []byte, rng storage.RangeID) (Result, error) {
 	var p intrav1.MetadataResult
 	if err := proto.Unmarshal(b, &p); err != nil {

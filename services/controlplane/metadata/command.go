@@ -8,17 +8,16 @@ import (
 
 func validUTF8(s string) bool { return utf8.ValidString(s) }
 
-// Command is one of the command types of this package. Encode makes the bytes of a log entry of it.
+// Command is an input of the state machine. Encode serializes it as a log entry.
 type Command interface{ isCommand() }
 
-// Arc is a part of the hash ring: the topics whose HashName lies in [First, Last], both inclusive.
+// Arc is the part of the hash ring from First to Last, inclusive. See HashName.
 type Arc struct{ First, Last uint64 }
 
-// Holds reports whether h lies in the arc.
+// Holds reports whether h is in the arc.
 func (a Arc) Holds(h uint64) bool { return a.First <= h && h <= a.Last }
 
-// InitVnode is the first command of a vnode and gives it its arcs. Again with the same values it changes nothing; with others it
-// is a conflict. Until it was applied every command and query answers OutcomeStaleRoute.
+// InitVnode is the first command of a vnode and assigns its arcs. It is idempotent, and conflicts if the values differ. Until it is applied, all commands and queries return OutcomeStaleRoute.
 type InitVnode struct {
 	Cluster     storage.ClusterID
 	Vnode       uint32
@@ -26,9 +25,7 @@ type InitVnode struct {
 	Arcs        []Arc
 }
 
-// CreateTopic makes a topic with InitialRanges equal slices. A topic of the same name made under the same nonce with the same
-// settings is the recorded answer; any other holder of the name refuses with OutcomeExists. The nonce of a topic that was deleted
-// since answers OutcomeNotFound.
+// CreateTopic creates a topic with InitialRanges equal slices. A retry with the same nonce and settings returns the original result, or OutcomeNotFound if the topic has since been deleted. Otherwise a name in use returns OutcomeExists.
 type CreateTopic struct {
 	Nonce              Nonce
 	UID                storage.TopicUID
@@ -36,24 +33,22 @@ type CreateTopic struct {
 	InitialRanges      int
 	Labels             map[string]string
 	DeletionProtection bool
-	Policy             string // name of the policy that it is bound to; empty: "default"
+	Policy             string // empty means "default"
 	Time               storage.Time
 }
 
-// UpdateTopic changes what is set, if the topic is at ExpectVersion of this UID: versions begin anew with each life of a name. The
-// same nonce again answers the version that it made.
+// UpdateTopic applies the fields that are set, if the topic has this UID and ExpectVersion. The UID is required because versions restart when a name is reused. A retry with the same nonce returns the original version.
 type UpdateTopic struct {
 	Name               string
 	UID                storage.TopicUID
 	Nonce              Nonce
 	ExpectVersion      uint64
-	Labels             *map[string]string // nil: leave; else replaces all
+	Labels             *map[string]string // if not nil, replaces all labels
 	DeletionProtection *bool
 	Policy             *string
 }
 
-// DeleteTopic frees the name and leaves the topic deleting under its uid. UID zero: whichever bears the name. ExpectVersion 0:
-// any.
+// DeleteTopic frees the name and marks the topic as deleting. A zero UID or ExpectVersion matches any.
 type DeleteTopic struct {
 	Name          string
 	UID           storage.TopicUID
@@ -62,15 +57,13 @@ type DeleteTopic struct {
 	Time          storage.Time
 }
 
-// ForgetTopic drops a deleting topic whose copies are all gone; its tombstone stays, and from level 2 on, old ones are buried. Again it changes nothing.
+// ForgetTopic replaces a deleting topic with a tombstone once all its replicas are deleted. From level 2 it also compacts old tombstones. It is idempotent.
 type ForgetTopic struct {
 	Name string
 	UID  storage.TopicUID
 }
 
-// OpenSegment opens Segment in a range whose tail is just before it. It is refused while a segment is open, if Seq is not the
-// next, or if Base is not the end of what is closed. The same nonce again answers the recorded segment, also when it was sealed
-// since.
+// OpenSegment opens the next segment of a range. It is rejected if a segment is open, Seq is not the next one, or Base is not the sealed end. A retry with the same nonce returns the segment, even if it has since been sealed.
 type OpenSegment struct {
 	TopicName         string
 	Topic             storage.TopicUID
@@ -86,9 +79,7 @@ type OpenSegment struct {
 	Time              storage.Time
 }
 
-// SealSegment records the end of an open segment, for ever; an end at its base records it as abandoned. Only the pass proposes
-// it. With Next the following segment is opened by the same command. A segment that is sealed already answers what is recorded:
-// the same nonce as success, another one as OutcomeConflict.
+// SealSegment permanently records the end of an open segment; an empty segment becomes abandoned. Only the seal protocol proposes it. Next atomically opens the following segment. If the segment is already sealed, the result carries it, with OutcomeConflict unless the nonce matches.
 type SealSegment struct {
 	TopicName           string
 	Topic               storage.TopicUID
@@ -99,29 +90,25 @@ type SealSegment struct {
 	Digest              storage.Digest
 	ProducerTableDigest storage.Digest
 	ProducerTableBytes  uint32
-	Votes               []storage.BrokerID // who voted; kept in the log only
+	Votes               []storage.BrokerID // stored only in the log
 	Time                storage.Time
 	Reason              SealReason
 	Next                *OpenSegment
-	// Gone are replicas that an operator has given up (SealOperator only). Each counts as a vote for the base; that anything beyond
-	// the end may be lost is recorded.
+	// Gone lists replicas that an operator declared lost (SealOperator only). Each counts as a vote for the base, and a possible loss after the end is recorded.
 	Gone []storage.BrokerID
 }
 
-// ReplicaChange is a step in the life of one copy of a sealed segment.
+// ReplicaChange is a step in the lifecycle of a sealed segment's replica.
 type ReplicaChange uint8
 
-// The steps: Incoming records the target before any byte is sent; Confirm makes its proved copy count; Drop takes a copy, or a
-// target, off the record, after which its files may be deleted.
+// Replica changes. Incoming records the target before any data is sent. Confirm turns a verified target into a replica. Drop removes either, after which its files may be deleted.
 const (
 	ReplicaIncoming ReplicaChange = 1
 	ReplicaConfirm  ReplicaChange = 2
 	ReplicaDrop     ReplicaChange = 3
 )
 
-// UpdateReplicas makes one step, if the segment is sealed and at ExpectVersion of its replicas. A copy that counts is dropped only if
-// as many as Wanted stay (fewer where the segment was evicted to fewer), or, with Gone (its broker is decommissioned or removed), at least
-// one. The same step again, with nothing between, is a success.
+// UpdateReplicas applies one ReplicaChange to a sealed segment whose replica version is ExpectVersion. A replica is dropped only if Wanted replicas remain (fewer after eviction). With Gone, set for a decommissioned or removed broker, one is enough. An immediate retry succeeds.
 type UpdateReplicas struct {
 	TopicName     string
 	Topic         storage.TopicUID
@@ -129,13 +116,12 @@ type UpdateReplicas struct {
 	ExpectVersion uint64
 	Change        ReplicaChange
 	Broker        storage.BrokerID
-	Boot          storage.Boot // of a Confirm; kept in the log only
+	Boot          storage.Boot // for Confirm; stored only in the log
 	Gone          bool
-	Wanted        int // of a Drop: copies that the topic's policy wants now; 0: the replication factor recorded at the open
+	Wanted        int // for Drop: the policy's current replication factor, or 0 for the segment's own
 }
 
-// ResolveSegment records, by an operator's order, that a sealed segment has lost Places and everything from LostFrom on, with the length and
-// digest of what remains. At most once more per loss: it can only grow. LostFrom is behind the end if only places are lost.
+// ResolveSegment records an operator's decision that a sealed segment has lost Places and everything from LostFrom, with the length and digest of the remainder. A loss can only grow. LostFrom is past the end if only Places are lost.
 type ResolveSegment struct {
 	TopicName     string
 	Topic         storage.TopicUID
@@ -146,22 +132,20 @@ type ResolveSegment struct {
 	DataBytes     uint64
 	Digest        storage.Digest
 	Time          storage.Time
-	Places        []LostPlace // all, with those that are on record already
+	Places        []LostPlace // including those already recorded
 }
 
-// RaiseAttempt names the next object of a sealed segment that has none, if Expect is the newest attempt. Only its own success says that the name
-// Expect+1 is the caller's: after a proposal without an answer the caller re-reads and raises again, for a name is used by one upload only.
+// RaiseAttempt reserves object name Expect+1 for a sealed segment, if Expect is the latest attempt. Each name belongs to one upload, so after an unknown outcome the caller must re-read and raise again.
 type RaiseAttempt struct {
 	TopicName string
 	Topic     storage.TopicUID
 	Segment   storage.SegmentID
 	Expect    uint32
-	// Renew: the segment may have an object, which has rotted in a place that costs no record. It stays on record, and its name alive, until the new one is marked.
+	// Renew allows replacing an object whose corruption affects no record. The old object stays valid until the new one is marked.
 	Renew bool
 }
 
-// MarkTiered records the object of a sealed segment, if Attempt is the current one and the bytes that were sent are what the record says is left of the
-// segment. It is refused for ever under a name that any recorded fact condemns. The same again is a success.
+// MarkTiered records a sealed segment's object, if Attempt is current and the uploaded data matches the metadata. It always rejects an obsolete name. It is idempotent.
 type MarkTiered struct {
 	TopicName   string
 	Topic       storage.TopicUID
@@ -174,7 +158,7 @@ type MarkTiered struct {
 	Time        storage.Time
 }
 
-// ForgetObject takes the object of this attempt off the record: it does not hold what it should. Refused without a local copy.
+// ForgetObject removes a corrupt object from the metadata. It requires a local replica.
 type ForgetObject struct {
 	TopicName string
 	Topic     storage.TopicUID
@@ -182,7 +166,7 @@ type ForgetObject struct {
 	Attempt   uint32
 }
 
-// DropLocal lowers the number of local copies that are wanted of a tiered segment, if it is at ExpectVersion of its replicas.
+// DropLocal lowers the target number of local replicas of a tiered segment whose replica version is ExpectVersion.
 type DropLocal struct {
 	TopicName     string
 	Topic         storage.TopicUID
@@ -191,7 +175,7 @@ type DropLocal struct {
 	Wanted        int
 }
 
-// AdvanceStart moves a range's start forward to the end of a closed segment. At or below the present start it changes nothing.
+// AdvanceStart moves a range's start offset to the end of a sealed segment. It never moves it back.
 type AdvanceStart struct {
 	TopicName string
 	Topic     storage.TopicUID
@@ -200,8 +184,7 @@ type AdvanceStart struct {
 	Time      storage.Time
 }
 
-// CorrectTimes makes the times of a topic's closed segments good after a clock has jumped. Either it was set back: times later than Beyond become Now.
-// Or it was set ahead, and By is not 0: times until Until get By more, once for each Until. The topic must be at ExpectVersion: a late copy means nothing that came since.
+// CorrectTimes adjusts the timestamps of sealed segments after a clock jump. After a backward jump, times later than Beyond become Now. After a forward jump, By is added to times up to Until, once per Until. ExpectVersion keeps a delayed duplicate from affecting newer segments.
 type CorrectTimes struct {
 	TopicName     string
 	Topic         storage.TopicUID
@@ -211,7 +194,7 @@ type CorrectTimes struct {
 	By            storage.Time
 }
 
-// ForgetSegments drops the entries below BeforeSeq, all of which lie before the range's start. Again it changes nothing.
+// ForgetSegments removes the segments below BeforeSeq, which must all precede the range's start offset. It is idempotent.
 type ForgetSegments struct {
 	TopicName string
 	Topic     storage.TopicUID
@@ -219,10 +202,10 @@ type ForgetSegments struct {
 	BeforeSeq uint32
 }
 
-// TierCommand is a command of the object tier.
+// TierCommand is a tiered storage command.
 type TierCommand interface {
 	Command
-	// Of names the topic and the range that the command is about.
+	// Of returns the topic and range that the command targets.
 	Of() (topic string, r storage.RangeID)
 }
 
@@ -266,18 +249,18 @@ func (*SealSegment) isCommand()    {}
 func (*UpdateReplicas) isCommand() {}
 func (*ResolveSegment) isCommand() {}
 
-// Outcome is what became of a command.
+// Outcome is the status of an applied command.
 type Outcome uint8
 
-// The outcomes. The numbers stand in Raft results and never change.
+// Outcomes. The values appear in Raft results and must not change.
 const (
 	OutcomeOK            Outcome = 1
 	OutcomeNotFound      Outcome = 2
 	OutcomeExists        Outcome = 3
 	OutcomeConflict      Outcome = 4
 	OutcomeInvalid       Outcome = 5
-	OutcomeStaleRoute    Outcome = 6 // the topic's name lies outside the arcs; never "not found"
-	OutcomeTopicMismatch Outcome = 7 // the range or segment belongs to another topic than the command names
+	OutcomeStaleRoute    Outcome = 6 // the name is outside this vnode's arcs
+	OutcomeTopicMismatch Outcome = 7 // the range or segment belongs to a different topic
 	OutcomeLimit         Outcome = 8
 	OutcomeProtected     Outcome = 9
 	OutcomeNoGroup       Outcome = 10
@@ -286,28 +269,28 @@ const (
 	OutcomeHasMembers    Outcome = 13
 )
 
-// Result is what a command answers: a function of the state and the command.
+// Result is the deterministic response to a command.
 type Result struct {
 	Outcome     Outcome
-	Already     bool // the effect was there: an earlier copy of the command had been applied
+	Already     bool // a duplicate of the command was applied earlier
 	UID         storage.TopicUID
 	MetaVersion uint64
-	Segment     *Segment // open and seal: as recorded, also with OutcomeConflict where there is a record
-	Next        *Segment // seal with a next segment: as recorded
-	Detail      string   // which check refused
+	Segment     *Segment // for open and seal; also set on OutcomeConflict if the segment exists
+	Next        *Segment // for a seal with Next
+	Detail      string   // the reason for a rejection
 	RingVersion uint64
 	Groups      []GroupResult // ChangeGroups: one for each change
 }
 
-// Bounds of the state. A command that would pass one is refused with OutcomeLimit.
+// State limits. A command that would exceed one is rejected with OutcomeLimit.
 const (
 	MaxActiveRanges  = 2048
-	MaxRanges        = 1 << 16 // that a topic has in its life; those that have ended keep a record
-	MaxSegments      = 100_000 // of a topic, abandoned ones included
+	MaxRanges        = 1 << 16 // per topic, including sealed ranges
+	MaxSegments      = 100_000 // per topic, including abandoned segments
 	MaxSegmentHeader = 64 << 10
 	MaxReplicas      = 16
-	MaxGroups        = 100_000 // of all topics of a vnode
-	// MaxCommandBytes bounds an encoded command, but for the beginning of an import, which brings all ranges of a topic.
+	MaxGroups        = 100_000 // per vnode
+	// MaxCommandBytes limits an encoded command, except ImportTopic, which carries all ranges of a topic.
 	MaxCommandBytes = 512 << 10
 	maxImportBytes  = 16 << 20
 )

@@ -6,33 +6,31 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Details is what only a few segments have: the open one, the newest, and those that something has happened to. Every broker keeps the entries of all
-// topics in memory, so the others do without.
+// Details holds the fields that few segments need. They are stored separately because every broker keeps all segments in memory.
 type Details struct {
-	PrimaryBoot storage.Boot // the segment is served under this boot of its primary and no other
-	Header      []byte       // the file's header without producer table; kept while the segment is open, nil afterwards
-	// OpenNonce and SealNonce make a retry of their command safe. Both, and the boot, are dropped from all but the newest closed segments of a range: see
-	// withSealed. A nonce that is zero equals no other.
+	PrimaryBoot storage.Boot // only this boot of the primary may serve the segment
+	Header      []byte       // file header without the producer table; nil once sealed
+	// OpenNonce and SealNonce make retries idempotent. withSealed clears them, and PrimaryBoot, on older segments. A zero nonce matches nothing.
 	OpenNonce, SealNonce Nonce
 
 	ProducerTableDigest storage.Digest
 	ProducerTableBytes  uint32
 
-	Incoming   []storage.BrokerID // are to get a copy, which counts for nothing yet
-	Loss       *Loss              // what an operator has given up; nil: nothing
-	DeleteTime storage.Time       // when the range's start went beyond it; 0: it did not
+	Incoming   []storage.BrokerID // targets of unconfirmed replica transfers
+	Loss       *Loss              // data declared lost, or nil
+	DeleteTime storage.Time       // when the start offset passed the segment, or 0
 }
 
-// plain reports whether there is nothing but perhaps a DeleteTime.
+// plain reports whether all fields other than DeleteTime are empty.
 func (d *Details) plain() bool {
 	return d.PrimaryBoot == 0 && d.Header == nil && d.OpenNonce.IsZero() && d.SealNonce.IsZero() && d.ProducerTableDigest == 0 && d.ProducerTableBytes == 0 &&
 		d.Incoming == nil && d.Loss == nil
 }
 
-// Details is a copy: With makes a segment that has others.
+// Details returns a copy of the segment's details. Use With to change them.
 func (s *Segment) Details() Details { return *s.more() }
 
-// more is to read only.
+// more returns the details without copying them. They must not be modified.
 func (s *Segment) more() *Details {
 	if s.details == nil {
 		return &Details{}
@@ -40,40 +38,38 @@ func (s *Segment) more() *Details {
 	return s.details
 }
 
-// With returns a copy of the segment that has these details. It is the only way to change them: older versions of the segment share them.
+// With returns a copy of the segment with the given details.
 func (s Segment) With(d Details) *Segment {
 	switch {
 	case d.plain() && d.DeleteTime == 0:
 		s.details = nil
 	default:
-		more := d // d itself would always go to the heap
+		more := d // keeps d from escaping to the heap
 		s.details = &more
 	}
 	return &s
 }
 
-// PrimaryBoot is the boot of its primary under which an open segment is served, and no other.
+// PrimaryBoot returns the only boot of the primary that may serve an open segment.
 func (s *Segment) PrimaryBoot() storage.Boot { return s.more().PrimaryBoot }
 
-// Header is the header of an open segment's file.
+// Header returns the file header of an open segment.
 func (s *Segment) Header() []byte { return s.more().Header }
 
-// Incoming are brokers that are to get a copy, which counts for nothing yet.
+// Incoming returns the targets of unconfirmed replica transfers.
 func (s *Segment) Incoming() []storage.BrokerID { return s.more().Incoming }
 
-// Loss is what an operator has given up; nil: nothing.
+// Loss returns the data that an operator declared lost, or nil.
 func (s *Segment) Loss() *Loss { return s.more().Loss }
 
-// DeleteTime is when the range's start went beyond the segment; 0: it did not.
+// DeleteTime returns when the range's start offset passed the segment, or 0.
 func (s *Segment) DeleteTime() storage.Time { return s.more().DeleteTime }
 
-// openedBy and sealedBy report whether the nonce is that of the command: never for one that was dropped.
+// openedBy and sealedBy report whether the nonce matches. A cleared nonce never does.
 func (s *Segment) openedBy(n Nonce) bool { return !n.IsZero() && s.more().OpenNonce == n }
 func (s *Segment) sealedBy(n Nonce) bool { return !n.IsZero() && s.more().SealNonce == n }
 
-// withSealed appends a segment to the closed ones of its range. Older versions of the range share the array and see only their own length of it; the
-// history has one writer. Now and then it drops what no retry will ask for any more, in a new array: the newest remembered ones, and at most twice as many, keep
-// their nonces. A copy of a command that comes later still finds its effect: it is answered OutcomeConflict with what is recorded, and changes nothing.
+// withSealed appends a sealed segment. Older versions of the range can share the array because there is one writer. It periodically copies the array and clears old nonces, keeping between remembered and twice that many. A duplicate command that arrives later gets OutcomeConflict and changes nothing.
 func withSealed(closed []*Segment, sealed *Segment, remembered int) []*Segment {
 	closed = append(closed, sealed)
 	old := len(closed) - remembered
@@ -84,7 +80,7 @@ func withSealed(closed []*Segment, sealed *Segment, remembered int) []*Segment {
 	for i := old - 1; i >= 0; i-- {
 		d := closed[i].Details()
 		if d.OpenNonce.IsZero() {
-			break // and so are all before
+			break // earlier segments are already cleared
 		}
 		d.OpenNonce, d.SealNonce, d.PrimaryBoot = Nonce{}, Nonce{}, 0
 		closed[i] = closed[i].With(d)
@@ -92,16 +88,15 @@ func withSealed(closed []*Segment, sealed *Segment, remembered int) []*Segment {
 	return closed
 }
 
-// maxCommon bounds what commons remembers; beyond it, it begins anew.
+// maxCommon is the size at which an interner table is reset.
 const maxCommon = 4096
 
-// commons finds what entries have in common, so that a million of them share it. It belongs to the writer of a state, and what it holds changes nothing but
-// the memory that a state takes. Nil shares nothing.
+// commons deduplicates values that many segments share. Only the state's writer uses it, and it affects nothing but memory use. A nil interner is a no-op.
 type commons struct {
 	sets    map[setKey][]storage.BrokerID
 	places  map[placeKey]*Place
 	deleted *Details
-	// What was asked for last is mostly asked for next.
+	// Consecutive lookups usually repeat.
 	set   []storage.BrokerID
 	place *Place
 }
@@ -111,7 +106,7 @@ type setKey struct {
 	ids [MaxReplicas]storage.BrokerID
 }
 
-// placeKey is a Place without a pointer. A zero origin is none.
+// placeKey is the comparable form of a Place.
 type placeKey struct {
 	bucket string
 	origin Origin
@@ -121,7 +116,7 @@ func newCommons() *commons {
 	return &commons{sets: map[setKey][]storage.BrokerID{}, places: map[placeKey]*Place{}}
 }
 
-// replicasOf returns a set of these brokers in this order, which nobody may write to.
+// replicasOf returns a shared, read-only replica set.
 func replicasOf[ID ~uint64](c *commons, ids []ID) []storage.BrokerID {
 	same := func(b storage.BrokerID, id ID) bool { return b == storage.BrokerID(id) }
 	if c != nil && c.set != nil && slices.EqualFunc(c.set, ids, same) {
@@ -140,7 +135,7 @@ func replicasOf[ID ~uint64](c *commons, ids []ID) []storage.BrokerID {
 	return c.set
 }
 
-// placeOf returns a place of this bucket and origin.
+// placeOf returns a shared, read-only Place.
 func (c *commons) placeOf(k placeKey) *Place {
 	if c != nil && c.place != nil && c.place.Bucket == k.bucket && c.place.origin() == k.origin {
 		return c.place
@@ -163,7 +158,7 @@ func (p *Place) origin() Origin {
 	return *p.Origin
 }
 
-// common returns what is known under k, which is v from now on if nothing was.
+// common returns the value stored under k, storing v if there is none.
 func common[K comparable, V any](known map[K]V, k K, v V) V {
 	if old, ok := known[k]; ok {
 		return old
@@ -175,7 +170,7 @@ func common[K comparable, V any](known map[K]V, k K, v V) V {
 	return v
 }
 
-// with is Segment.With, but segments that were deleted by one command share that.
+// with is like Segment.With, but segments deleted by one command share their details.
 func (c *commons) with(s Segment, d Details) *Segment {
 	out := s.With(d)
 	if c == nil || d.DeleteTime == 0 || !d.plain() {

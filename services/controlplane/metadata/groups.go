@@ -15,9 +15,9 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 )
 
-// Consumer groups lie beside their topic, each with a version of its own: a commit changes nothing that readers of the topic or its manifest wait for.
+// Consumer groups are versioned separately from their topic, so a commit does not wake the topic's watchers.
 
-// ChangeGroups changes consumer groups, one after the other. Each change is applied or refused for itself: see Result.Groups.
+// ChangeGroups applies consumer group changes in order. Each succeeds or fails independently; see Result.Groups.
 type ChangeGroups struct{ Changes []GroupChange }
 
 // GroupChange is a change of one group.
@@ -28,7 +28,7 @@ type GroupChange struct {
 	group.Change
 }
 
-// GroupResult is what became of a GroupChange.
+// GroupResult is the result of a GroupChange.
 type GroupResult struct {
 	Outcome Outcome
 	Detail  string
@@ -41,7 +41,7 @@ type GroupID struct {
 	Name  string
 }
 
-// Key is what changes of the group are watched under.
+// Key returns the key for watching the group.
 func (id GroupID) Key() storage.TopicUID {
 	key := id.Topic
 	binary.LittleEndian.PutUint64(key[:], binary.LittleEndian.Uint64(key[:])^xxhash.Sum64String(id.Name))
@@ -80,14 +80,14 @@ func (s *state) changeGroup(c *GroupChange) GroupResult {
 		return GroupResult{Outcome: OutcomeStaleRoute, Detail: "the topic's name lies outside this vnode's arcs"}
 	}
 	find := s.named
-	if c.Kind == group.Restore { // before anybody can have joined it
+	if c.Kind == group.Restore { // no member can have joined yet
 		find = s.imported
 	}
 	t, refused := find(c.TopicName, c.Topic)
 	if t == nil {
 		return GroupResult{Outcome: refused.Outcome, Detail: refused.Detail}
 	}
-	rules := rulesOf(max(s.level, LevelGroups)) // the vnode may not have been told of the level yet
+	rules := rulesOf(max(s.level, LevelGroups)) // the vnode may not have adopted the level yet
 	if err := rules.validName("group", c.Group); err != nil {
 		return GroupResult{Outcome: OutcomeInvalid, Detail: err.Error()}
 	}
@@ -95,7 +95,7 @@ func (s *state) changeGroup(c *GroupChange) GroupResult {
 	old, _ := s.groups.Get(groupEntry{GroupID: id})
 	if c.Kind == group.Restore && t.State != TopicImporting {
 		if old.group != nil {
-			return GroupResult{Outcome: OutcomeOK, Changed: id} // the same import again
+			return GroupResult{Outcome: OutcomeOK, Changed: id} // a retry of the import
 		}
 		return GroupResult{Outcome: OutcomeConflict, Detail: "the import is over"}
 	}
@@ -105,7 +105,7 @@ func (s *state) changeGroup(c *GroupChange) GroupResult {
 	now, err := group.Apply(old.group, &c.Change, Lineage{t})
 	if err != nil {
 		out := GroupResult{Outcome: groupOutcome(err)}
-		switch out.Outcome { // what answers say is frozen with the level: where the outcome says it all, its text is the asker's
+		switch out.Outcome { // result texts are frozen per level, so the caller supplies the text where the outcome is enough
 		case OutcomeInvalid, OutcomeLimit, OutcomeNotOwner:
 			out.Detail = err.Error()
 		}
@@ -134,7 +134,7 @@ func groupOutcome(err error) Outcome {
 	return OutcomeInvalid
 }
 
-// forgetGroups drops the groups of a topic that is deleted.
+// forgetGroups removes the groups of a deleted topic.
 func (s *state) forgetGroups(topic storage.TopicUID) {
 	var of []groupEntry
 	s.eachGroup(topic, "", func(e groupEntry) bool {
@@ -161,7 +161,7 @@ func (v *View) Groups(yield func(GroupID, *group.Group) bool) {
 	v.st.groups.Ascend(func(e groupEntry) bool { return yield(e.GroupID, e.group) })
 }
 
-// GroupsOf calls yield for the groups of a topic by name, from the first behind after on that has the prefix, until it returns false.
+// GroupsOf yields, in name order, the topic's groups that have the prefix and sort after the given name.
 func (v *View) GroupsOf(topic storage.TopicUID, prefix, after string, yield func(string, *group.Group) bool) {
 	v.st.eachGroup(topic, max(prefix, after), func(e groupEntry) bool {
 		return after != "" && e.Name == after || strings.HasPrefix(e.Name, prefix) && yield(e.Name, e.group)

@@ -7,15 +7,13 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ImportTopic begins to bring a topic back from a bucket: as it will be, its ranges without their segments. Until FinishImport it has no name. Again under
-// the same nonce it changes nothing; under another one it drops what was imported and begins anew. A uid that this vnode knows otherwise, also as a deleted one,
-// is refused.
+// ImportTopic starts restoring a topic from a bucket, with its ranges but no segments. The topic is not visible by name until FinishImport. A retry with the same nonce is a no-op; a different nonce restarts the import. A UID of an existing or deleted topic is rejected.
 type ImportTopic struct {
-	Topic  *Topic // UID, Name, Nonce, CreateTime, Labels, DeletionProtection, InitialRanges, Policy, RestoreTime count
+	Topic  *Topic // only UID, Name, Nonce, CreateTime, Labels, DeletionProtection, InitialRanges, Policy and RestoreTime are used
 	Ranges []*Range
 }
 
-// ImportSegments adds closed segments, by seq, to a range that has Have of them so far. Again it changes nothing.
+// ImportSegments appends sealed segments to a range that currently has Have segments. It is idempotent.
 type ImportSegments struct {
 	TopicName string
 	Topic     storage.TopicUID
@@ -24,7 +22,7 @@ type ImportSegments struct {
 	Segments  []*Segment
 }
 
-// FinishImport makes an imported topic live, if its ranges are whole and its name is free; with Abort it drops it. Nonce is that of the import.
+// FinishImport activates an imported topic if its ranges are complete and its name is free. Abort discards it instead. Nonce identifies the import.
 type FinishImport struct {
 	TopicName string
 	Topic     storage.TopicUID
@@ -65,7 +63,7 @@ func (s *state) importTopic(c *ImportTopic) Result {
 	if e, taken := s.byName.Get(nameEntry{name: t.Name}); taken {
 		return Result{Outcome: OutcomeExists, UID: e.topic.UID, MetaVersion: e.topic.MetaVersion, Detail: "the name is taken"}
 	}
-	s.forgetGroups(t.UID) // of another import
+	s.forgetGroups(t.UID) // left by an earlier import
 	withChildren(c.Ranges)
 	next := &Topic{UID: t.UID, Name: t.Name, Nonce: t.Nonce, CreateTime: t.CreateTime, RestoreTime: t.RestoreTime, Labels: t.Labels, DeletionProtection: t.DeletionProtection,
 		InitialRanges: t.InitialRanges, Policy: t.Policy, MetaVersion: 1, State: TopicImporting, ranges: c.Ranges, owners: ownersOf(c.Ranges)}
@@ -73,7 +71,7 @@ func (s *state) importTopic(c *ImportTopic) Result {
 	return ofTopic(next, false)
 }
 
-// validImport says why ranges are not those of a topic, or nothing: each position has one owner, and whoever has parents names closed ranges as they are.
+// validImport returns why the ranges are invalid, or "". Each position must have one owner, and parents must match sealed ranges.
 func (r *rules) validImport(uid storage.TopicUID, ranges []*Range) string {
 	if len(ranges) == 0 || len(ranges) > r.maxRanges {
 		return "no ranges, or too many"
@@ -160,7 +158,7 @@ func (s *state) importSegments(c *ImportSegments) Result {
 	return ofTopic(t, false)
 }
 
-// fitsImport says why a segment can't be the next one of a range, or nothing.
+// fitsImport returns why a segment cannot be appended to a range, or "".
 func fitsImport(r *Range, seg *Segment) string {
 	at, first := r.Start, true
 	if n := len(r.Closed); n > 0 {
@@ -252,7 +250,7 @@ func importToProto(cmd Command, p *intrav1.MetadataCommand) bool {
 	return true
 }
 
-// imports decodes the commands of this file; nil for a body of another kind.
+// imports decodes the import commands, and returns nil for any other.
 func (d *decoder) imports(body any) Command {
 	switch b := body.(type) {
 	case *intrav1.MetadataCommand_ImportTopic:

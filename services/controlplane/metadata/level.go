@@ -6,17 +6,15 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// AdoptLevel tells a vnode the cluster's level, which is on record in another group: from here on the rules of that level decide. Its log entry has the level itself,
-// so a process that does not understand it stops there. At that level already it changes nothing.
+// AdoptLevel switches a vnode to the rules of the cluster's feature level, which the root group stores. The log entry carries that level, so an older version stops at it. It is idempotent.
 type AdoptLevel struct{ Level storage.Level }
 
 func (*AdoptLevel) isCommand() {}
 
-// LevelAdopt is the level that introduced AdoptLevel. Below there is nothing to adopt.
+// LevelAdopt is the feature level that introduced AdoptLevel.
 const LevelAdopt storage.Level = 2
 
-// LevelOf is the level that introduced a command with all that it says: it is never proposed to a cluster below, and stands in its log entry. A field or value that
-// comes later than its command has a level of its own, since an older build would read past it or refuse it.
+// LevelOf returns the feature level that a command requires, which is stored in its log entry. Fields and values added later require their own level, because an older version would ignore or reject them.
 func LevelOf(cmd Command) storage.Level {
 	switch c := cmd.(type) {
 	case *InitVnode, *CreateTopic, *UpdateTopic, *DeleteTopic, *ForgetTopic, *OpenSegment, *SealSegment, *UpdateReplicas, *ResolveSegment, *RaiseAttempt, *MarkTiered,

@@ -7,10 +7,10 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// Lineage shows a topic to the algebra of reading places.
+// Lineage exposes a topic's range ancestry for computing read positions.
 type Lineage struct{ *Topic }
 
-// Range is what a reader needs to know of a range. One that a restore has not brought back is there, too, and says so.
+// Range describes a range to a reader. Ranges lost in a restore are reported as such.
 func (l Lineage) Range(id storage.RangeID) (frontier.Range, bool) {
 	r := l.Topic.Range(id)
 	if r == nil {
@@ -25,7 +25,7 @@ func (l Lineage) Range(id storage.RangeID) (frontier.Range, bool) {
 	return out, true
 }
 
-// Beginning is the frontier before everything.
+// Beginning returns the frontier at the start of the topic.
 func (l Lineage) Beginning() frontier.Frontier {
 	var roots []frontier.Range
 	for _, r := range l.ranges {
@@ -36,9 +36,9 @@ func (l Lineage) Beginning() frontier.Frontier {
 	return frontier.Begin(l.UID, roots)
 }
 
-// Successors are the ranges that go on where a restore has ended others; of several restores, those of the first. They cover the keyspace once.
+// Successors returns the ranges created by the first restore. They partition the keyspace.
 func (l Lineage) Successors() (out []*Range) {
-	after := map[storage.RangeID]bool{} // whether a restore was before a range: it is a successor itself, or follows one
+	after := map[storage.RangeID]bool{} // whether a range is a successor or descends from one
 	var restored func(id storage.RangeID) bool
 	restored = func(id storage.RangeID) bool {
 		known, seen := after[id]
@@ -61,8 +61,7 @@ func (l Lineage) Successors() (out []*Range) {
 	return out
 }
 
-// cut are the ranges that a restore has ended, of the timeline of one that the topic does not know: that one was lost with it. None: the topic never had it. A timeline that is
-// not known itself was lost with the first restore.
+// cut returns the ranges that a restore sealed in the timeline of an unknown range. An empty result means that the range never existed. An unknown timeline is attributed to the first restore.
 func (l Lineage) cut(id storage.RangeID) (out []storage.RangeID) {
 	if id.Topic != l.UID {
 		return nil

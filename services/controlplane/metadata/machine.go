@@ -15,7 +15,7 @@ import (
 // MaxTopics bounds the topics of one vnode, deleting ones included.
 const MaxTopics = 200_000
 
-// HashName is the place of a topic's name on the ring: xxhash64 of the name's bytes, seed 0.
+// HashName returns a topic name's position on the ring: its xxhash64 with seed 0.
 func HashName(name string) uint64 { return xxhash.Sum64String(name) }
 
 type nameEntry struct {
@@ -28,7 +28,7 @@ type uidEntry struct {
 	topic *Topic
 }
 
-// nonceEntry finds the topic that a creation or a deletion of this name and nonce made or deleted, until that is buried.
+// nonceEntry maps a create or delete request to its topic, until the tombstone is compacted.
 type nonceEntry struct {
 	name   string
 	nonce  Nonce
@@ -38,7 +38,7 @@ type nonceEntry struct {
 
 // state is everything that a snapshot holds, and the indexes over it. The trees are copy-on-write.
 type state struct {
-	level       storage.Level // highest level that introduced something applied
+	level       storage.Level // highest feature level of any applied command
 	cluster     storage.ClusterID
 	vnode       uint32
 	ringVersion uint64
@@ -49,7 +49,7 @@ type state struct {
 	deleting *btree.BTreeG[uidEntry]
 	coming   *btree.BTreeG[uidEntry] // being imported
 	tombs    *btree.BTreeG[tombEntry]
-	aging    *btree.BTreeG[*Tombstone] // the same, the longest dead first
+	aging    *btree.BTreeG[*Tombstone] // tombstones, oldest first
 	buried   *btree.BTreeG[storage.TopicUID]
 	nonces   *btree.BTreeG[nonceEntry]
 	groups   *btree.BTreeG[groupEntry]
@@ -86,7 +86,7 @@ func lessNonces(a, b nonceEntry) bool {
 	return !a.delete && b.delete
 }
 
-// clone costs the same whatever the state holds. Only the writer may call it.
+// clone copies the state in constant time. Only the writer may call it.
 func (s *state) clone() state {
 	c := *s
 	c.byName, c.byUID, c.deleting = s.byName.Clone(), s.byUID.Clone(), s.deleting.Clone()
@@ -111,7 +111,7 @@ func (s *state) topic(uid storage.TopicUID) *Topic {
 	return e.topic
 }
 
-// put replaces a topic that is there or adds one.
+// put adds or replaces a topic.
 func (s *state) put(t *Topic) {
 	s.byUID.ReplaceOrInsert(uidEntry{t.UID, t})
 	switch t.State {
@@ -124,19 +124,17 @@ func (s *state) put(t *Topic) {
 	}
 }
 
-// Machine is the state machine of one vnode. Apply, Restore and View are for one goroutine at a time; the Views are for all.
+// Machine is the state machine of one vnode. It is not safe for concurrent use, but its Views are.
 type Machine struct {
 	understood storage.Level
 	st         state
 	stopped    error
 }
 
-// New returns an empty machine that understands commands and snapshots up to this level.
+// New returns an empty machine that supports feature levels up to the given one.
 func New(understood storage.Level) *Machine { return &Machine{understood: understood, st: newState()} }
 
-// Apply applies one log entry. What a command is refused for is in the Result. An error means that the machine has stopped before
-// this entry, applies nothing any more and must not be snapshotted: storage.ErrNewerFormat (the entry is of a higher level, the
-// process must end) or storage.ErrCorrupt.
+// Apply applies one log entry. Rejections are reported in the Result. An error (storage.ErrNewerFormat or storage.ErrCorrupt) means that the machine has stopped before this entry and must not be snapshotted.
 func (m *Machine) Apply(entry []byte) (Result, error) {
 	if m.stopped != nil {
 		return Result{}, m.stopped
@@ -293,27 +291,25 @@ func validArcs(arcs []Arc) string {
 	return ""
 }
 
-// View is a state that never changes. All methods may be called from any goroutine, without a lock; none that finds a single topic
-// allocates.
+// View is an immutable state, safe for concurrent use. Single-topic lookups do not allocate.
 type View struct{ st state }
 
-// View returns the present state.
+// View returns the current state.
 func (m *Machine) View() *View { return &View{st: m.st.clone()} }
 
 // Initialized reports whether the vnode knows its arcs.
 func (v *View) Initialized() bool { return len(v.st.arcs) > 0 }
 
-// RingVersion is the version of the ring that the vnode's arcs are from; 0 before it is initialised.
+// RingVersion returns the ring version of the vnode's arcs, or 0 before initialization.
 func (v *View) RingVersion() uint64 { return v.st.ringVersion }
 
-// Level is the highest level that introduced something applied.
+// Level returns the highest feature level of any applied command.
 func (v *View) Level() storage.Level { return v.st.level }
 
-// Arcs are the parts of the ring that the vnode owns. The slice is the view's own.
+// Arcs returns the parts of the ring that the vnode owns. The slice must not be modified.
 func (v *View) Arcs() []Arc { return v.st.arcs }
 
-// Topic finds the active topic of a name: OutcomeOK, OutcomeNotFound, or OutcomeStaleRoute for a name outside the vnode's arcs,
-// whose absence here says nothing.
+// Topic looks up an active topic by name. It returns OutcomeOK, OutcomeNotFound, or OutcomeStaleRoute if another vnode owns the name.
 func (v *View) Topic(name string) (*Topic, Outcome) {
 	if e, ok := v.st.byName.Get(nameEntry{name: name}); ok {
 		return e.topic, OutcomeOK
@@ -327,13 +323,13 @@ func (v *View) Topic(name string) (*Topic, Outcome) {
 // TopicByUID finds a topic in any state, or nil.
 func (v *View) TopicByUID(uid storage.TopicUID) *Topic { return v.st.topic(uid) }
 
-// Tombstone finds the tombstone of a forgotten topic, or nil: there is none, or it is buried.
+// Tombstone returns a deleted topic's tombstone, or nil if there is none or it was compacted.
 func (v *View) Tombstone(uid storage.TopicUID) *Tombstone {
 	e, _ := v.st.tombs.Get(tombEntry{uid: uid})
 	return e.tomb
 }
 
-// Len is how many topics are active, and how many deleting.
+// Len returns the numbers of active and deleting topics.
 func (v *View) Len() (active, deleting int) { return v.st.byName.Len(), v.st.deleting.Len() }
 
 // Topics calls yield for each active topic by name until it returns false.

@@ -6,21 +6,21 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ValidTopicName reports what is wrong with a topic name: storage.ErrInvalid with a text that says what is allowed.
+// ValidTopicName returns storage.ErrInvalid, with the naming rules, for an invalid topic name.
 func ValidTopicName(name string) error { return rulesOf(storage.CurrentLevel).validName("topic", name) }
 
-// ValidPolicyName reports what is wrong with a policy's name: storage.ErrInvalid, with what is allowed. The rules are those of topics.
+// ValidPolicyName is like ValidTopicName for a policy name.
 func ValidPolicyName(name string) error { return ValidPolicyNameAt(storage.CurrentLevel, name) }
 
-// ValidGroupName does the same for a consumer group's name.
+// ValidGroupName is like ValidTopicName for a consumer group name.
 func ValidGroupName(name string) error { return rulesOf(storage.CurrentLevel).validName("group", name) }
 
-// ValidPolicyNameAt is ValidPolicyName by the rules of a level of the cluster.
+// ValidPolicyNameAt is like ValidPolicyName at a given feature level.
 func ValidPolicyNameAt(level storage.Level, name string) error {
 	return rulesOf(level).validName("policy", name)
 }
 
-// validBinding reports what is wrong with the name of a policy that a topic is bound to, which may be empty.
+// validBinding validates a topic's policy name, which may be empty.
 func (r *rules) validBinding(policy string) error {
 	if policy == "" {
 		return nil
@@ -46,7 +46,7 @@ func (r *rules) validName(of, name string) error {
 	return nil
 }
 
-// Bounds of a topic's labels.
+// Limits on a topic's labels.
 const (
 	MaxLabels     = 64
 	MaxLabelKey   = 128
@@ -66,7 +66,7 @@ func exceeded(limit storage.Limit, bound, actual int) error {
 	return limit.Exceeded(actual)
 }
 
-// ValidLabels reports what is wrong with labels: storage.ErrInvalid or storage.ErrTooLarge, naming the limit.
+// ValidLabels returns storage.ErrInvalid or storage.ErrTooLarge for invalid labels.
 func ValidLabels(labels map[string]string) error {
 	return rulesOf(storage.CurrentLevel).validLabels(labels)
 }
@@ -91,10 +91,10 @@ func (r *rules) validLabels(labels map[string]string) error {
 	return nil
 }
 
-// ValidInitialRanges reports whether n is a power of two of 1..256: storage.ErrInvalid if not.
+// ValidInitialRanges returns storage.ErrInvalid unless n is a power of two from 1 to 256.
 func ValidInitialRanges(n int) error { return rulesOf(storage.CurrentLevel).validInitialRanges(n) }
 
-// ValidRanges reports whether a topic can be asked to have n ranges, a power of two of 1..2048: storage.ErrInvalid if not.
+// ValidRanges returns storage.ErrInvalid unless n is a power of two from 1 to 2048.
 func ValidRanges(n int64) error {
 	if n < 1 || n > MaxActiveRanges || n&(n-1) != 0 {
 		return fmt.Errorf("%d ranges: want a power of two, 1 to %d: %w", n, MaxActiveRanges, storage.ErrInvalid)

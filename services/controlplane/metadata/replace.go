@@ -7,14 +7,13 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ReplaceRanges ends ranges for ever and puts others in their place: one by its halves (a split), or two halves by the range that they make (a merge). It closes their
-// open segments by the same command, so there is no state in between. A range is replaced once: the same again is a success, another replacement a conflict.
+// ReplaceRanges splits one range or merges two, atomically sealing their open segments. A retry succeeds; a different replacement of the same range conflicts.
 type ReplaceRanges struct {
 	TopicName string
 	Topic     storage.TopicUID
 	Ranges    []storage.RangeID // one or two, by position
-	Seals     []*SealSegment    // of their open segments, as a pass has found them; without Next
-	AtMost    uint32            // the topic must not have more ranges at a time because of it; 0: as many as a topic may have
+	Seals     []*SealSegment    // for the ranges' open segments, without Next
+	AtMost    uint32            // limit on the resulting active ranges, or 0 for the maximum
 }
 
 // LevelReplace is the level that introduced ReplaceRanges.
@@ -37,7 +36,7 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 	no := func(o Outcome, detail string) Result {
 		return Result{Outcome: o, UID: t.UID, MetaVersion: t.MetaVersion, Detail: detail}
 	}
-	rules := rulesOf(max(s.level, LevelReplace)) // the vnode may not have been told of the level yet
+	rules := rulesOf(max(s.level, LevelReplace)) // the vnode may not have adopted the level yet
 	into, detail := successorSlices(old)
 	switch ended := slices.ContainsFunc(old, func(r *Range) bool { return r.State == RangeSealed }); {
 	case detail != "":
@@ -84,7 +83,7 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 	return ofTopic(&next, false)
 }
 
-// successorSlices are those of the ranges that take the place of others, or why there are none.
+// successorSlices returns the slices of the new ranges, or the reason why there are none.
 func successorSlices(old []*Range) (into []storage.Slice, detail string) {
 	if len(old) == 1 {
 		if old[0].Slice.Depth >= storage.MaxDepth {
@@ -100,7 +99,7 @@ func successorSlices(old []*Range) (into []storage.Slice, detail string) {
 	return []storage.Slice{whole}, ""
 }
 
-// replacedBy reports whether the ranges with these slices took the place of exactly the old ones.
+// replacedBy reports whether exactly the old ranges were replaced by ranges with these slices.
 func (t *Topic) replacedBy(old []*Range, into []storage.Slice) bool {
 	for _, r := range old {
 		if len(r.Children) != len(into) || !slices.Equal(r.Children, old[0].Children) {
@@ -124,7 +123,7 @@ func (t *Topic) lastSeq(line storage.Timeline) uint32 {
 	return t.ranges[at].ID.Seq
 }
 
-// end is a range as it ends, its open segment closed by the seal that is for it.
+// end returns the range sealed, along with its open segment.
 func (r *rules) end(old *Range, seals []*SealSegment) (ended *Range, why Outcome, detail string) {
 	next := *old
 	next.State, next.Children = RangeSealed, nil
@@ -148,7 +147,7 @@ func (r *rules) end(old *Range, seals []*SealSegment) (ended *Range, why Outcome
 	return &next, OutcomeOK, ""
 }
 
-// withChildren fills in which ranges followed which: a snapshot has only their parents.
+// withChildren rebuilds the child links, since a snapshot stores only parents.
 func withChildren(ranges []*Range) {
 	at := make(map[storage.RangeID]*Range, len(ranges))
 	for _, r := range ranges {

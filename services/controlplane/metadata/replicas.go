@@ -8,8 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// updateReplicas changes who holds copies of a sealed segment. A broker whose copy is not on record, neither as a replica nor as
-// incoming, is told by that record that its files may go.
+// updateReplicas changes the replica set of a sealed segment. A broker that is neither a replica nor incoming may delete its files.
 func (s *state) updateReplicas(c *UpdateReplicas) Result {
 	t, r, seg, refused := s.closedSegment(c.TopicName, c.Topic, c.Segment)
 	if seg == nil {
@@ -104,7 +103,7 @@ func (s *state) resolveSegment(c *ResolveSegment) Result {
 		return no(OutcomeInvalid, "records without bytes")
 	}
 	d.Loss = &Loss{From: c.LostFrom, DataBytes: c.DataBytes, Digest: c.Digest, Time: c.Time, Nonce: c.Nonce, Places: c.Places}
-	if seg.Object != nil { // what is left comes from it to disks again, and from there into a new one
+	if seg.Object != nil { // the remainder is downloaded and then uploaded as a new object
 		d.Loss.Time = max(c.Time, seg.Object.Time)
 		if held := seg.Stored(); held != (Held{seg.End, seg.DataBytes, seg.Digest}) {
 			d.Loss.Held = held
@@ -118,7 +117,7 @@ func (s *state) resolveSegment(c *ResolveSegment) Result {
 	return s.replaceClosed(t, r, next.With(d))
 }
 
-// newPlaces reports whether places are those that were lost already and more.
+// newPlaces reports whether places is a strict superset of the recorded losses.
 func newPlaces(was *Loss, places []LostPlace) bool {
 	if was == nil {
 		return len(places) > 0
@@ -131,7 +130,7 @@ func newPlaces(was *Loss, places []LostPlace) bool {
 	return len(places) > len(was.Places)
 }
 
-// closedSegment finds a sealed segment; nil with what to answer if there is none.
+// closedSegment finds a sealed segment, or returns nil and the rejection.
 func (s *state) closedSegment(name string, uid storage.TopicUID, id storage.SegmentID) (*Topic, *Range, *Segment, Result) {
 	t, r, refused := s.rangeOf(name, uid, id.Range)
 	if t == nil {
@@ -144,13 +143,13 @@ func (s *state) closedSegment(name string, uid storage.TopicUID, id storage.Segm
 	case seg.State != SegmentSealed:
 		return nil, nil, nil, Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Segment: seg,
 			Detail: "the segment is " + seg.State.String() + ", not sealed"}
-	case seg.ReplicaVersion == math.MaxUint32: // the next would be one that was there
+	case seg.ReplicaVersion == math.MaxUint32: // the version would wrap around
 		return nil, nil, nil, Result{Outcome: OutcomeLimit, UID: t.UID, MetaVersion: t.MetaVersion, Segment: seg, Detail: "the replicas have changed too often"}
 	}
 	return t, r, seg, Result{}
 }
 
-// replaceClosed puts a new version of a closed segment in its place.
+// replaceClosed stores a new version of a sealed segment.
 func (s *state) replaceClosed(t *Topic, r *Range, seg *Segment) Result {
 	next := *r
 	next.Closed = slices.Clone(r.Closed) // older versions of the range keep theirs
@@ -161,7 +160,7 @@ func (s *state) replaceClosed(t *Topic, r *Range, seg *Segment) Result {
 	return Result{Outcome: OutcomeOK, UID: t.UID, MetaVersion: t.MetaVersion, Segment: seg}
 }
 
-// CountReplicasOn counts the open segments of a topic with a replica on a broker, and the closed ones with a copy there.
+// CountReplicasOn counts the topic's open and sealed segments that have a replica on a broker.
 func (t *Topic) CountReplicasOn(b storage.BrokerID) (open, closed int) {
 	for _, rng := range t.Ranges() {
 		if rng.Open != nil && slices.Contains(rng.Open.Replicas, b) {

@@ -4,8 +4,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// rules are the bounds by which commands are decided. They belong to the level that a vnode has adopted and not to the build: builds that ran side by side with
-// others would decide one command differently, and their replicas would part. What has the same bound for ever is a constant.
+// rules holds the limits that commands are checked against. They depend on the feature level, not on the binary, so that replicas on different versions cannot diverge.
 type rules struct {
 	maxName          int // of topics and policies
 	maxInitialRanges int
@@ -15,25 +14,24 @@ type rules struct {
 
 	maxTopics        int
 	maxActiveRanges  int // that own a part of the keyspace
-	maxRanges        int // of a topic's whole life
+	maxRanges        int // including sealed ranges
 	maxSegments      int
 	maxSegmentHeader int
 	maxBucketURL     int
 	maxLostPlaces    int
-	maxGroups        int        // of all topics of a vnode
-	lastSealReason   SealReason // the highest that there is
+	maxGroups        int        // per vnode
+	lastSealReason   SealReason // highest valid value
 
 	rememberedUpdates int // nonces of a topic's newest updates: see appliedUpdate
 	rememberedSeals   int // see withSealed
 
-	// Of these newest tombstones, and of those of topics that were deleted within this time before the last, more stays than the uid. So many are buried by one command; 0: none ever is.
+	// Tombstone compaction: how many of the newest are kept, for how long, and how many one command compacts (0 disables it).
 	wholeTombstones int
 	tombstoneAge    storage.Time
 	buriedAtOnce    int
 }
 
-// byLevel has the rules of each level, from the first on. Those of a level that was released stand for ever: other values are of a new one, and the constants of
-// this package are those of the newest.
+// byLevel holds the rules of each feature level. Released levels must never change. The package's constants match the newest level.
 var byLevel = []rules{levelOne(), levelTwo(), levelThree(), levelThree()}
 
 func levelOne() rules {
@@ -56,18 +54,17 @@ func levelThree() rules {
 	return r
 }
 
-// rulesOf are those of a level.
+// rulesOf returns the rules of a feature level.
 func rulesOf(level storage.Level) *rules {
 	return &byLevel[min(max(int(level), 1), len(byLevel))-1]
 }
 
 func (s *state) rules() *rules { return rulesOf(s.level) }
 
-// MostSegments is how many segments a topic may have on record at a level, those that retention has condemned included until they are forgotten.
+// MostSegments returns the per-topic segment limit at a feature level. Expired segments count until they are removed from the metadata.
 func MostSegments(level storage.Level) int { return rulesOf(level).maxSegments }
 
-// allowed are the rules of which one must have allowed what is decoded: of a command that is decided now, the present ones; of a snapshot, also those before, as what was
-// recorded then is there. None judge nothing.
+// allowed lists rule sets, one of which must accept a decoded value: the current one for a command, and also earlier ones for a snapshot. An empty list accepts everything.
 type allowed []rules
 
 func allowedAt(level storage.Level) allowed {

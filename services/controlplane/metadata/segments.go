@@ -7,8 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// rangeOf finds the topic and range that a segment command names. A range of another topic than the one named is refused, whoever
-// made the mistake: applied, it would change data under a lock that was never taken.
+// rangeOf finds the topic and range of a segment command. It rejects a range of a different topic, whose lock the proposer did not hold.
 func (s *state) rangeOf(name string, uid storage.TopicUID, id storage.RangeID) (*Topic, *Range, Result) {
 	t := s.topic(uid)
 	switch {
@@ -73,7 +72,7 @@ func (s *state) opened(t *Topic, r *Range, c *OpenSegment) (*Range, Result) {
 	return &next, Result{}
 }
 
-// tooManySegments says what to do, since it ends the writing to a topic.
+// tooManySegments includes a remedy, because this limit blocks writes to the topic.
 func (r *rules) tooManySegments() string {
 	return fmt.Sprintf("the topic has %d segments, as many as one can: shorten its retention, and let its policy make larger segments (segment_max_bytes, segment_max_age)", r.maxSegments)
 }
@@ -128,7 +127,7 @@ func (s *state) sealSegment(c *SealSegment) Result {
 	res := Result{Outcome: OutcomeOK, UID: t.UID, Segment: sealed}
 	rng := &next
 	if c.Next != nil {
-		// The seal stands whether or not the next segment may be opened: the topic may be deleting by now, or at its bound.
+		// The seal applies even if the next segment cannot be opened, for example because the topic is being deleted.
 		withNext, why := s.opened(t, rng, c.Next)
 		if withNext != nil {
 			rng, res.Next = withNext, withNext.Open
@@ -146,19 +145,19 @@ func (s *state) sealSegment(c *SealSegment) Result {
 	return res
 }
 
-// closedBy is an open segment of r as c closes it.
+// closedBy returns the open segment of r as sealed by c.
 func closedBy(r *Range, seg *Segment, c *SealSegment) *Segment {
 	sealed, d := *seg, seg.Details()
 	sealed.State, sealed.End, sealed.SealTime, sealed.SealReason = SegmentSealed, c.End, c.Time, c.Reason
 	sealed.DataBytes, sealed.Digest, sealed.LocalWanted = c.DataBytes, c.Digest, MaxReplicas
-	sealed.Thin = len(c.Gone) == 0 && voters(seg, c.Votes, nil) < int(seg.Quorum) // of what is given up, an operator has decided
+	sealed.Thin = len(c.Gone) == 0 && voters(seg, c.Votes, nil) < int(seg.Quorum) // with lost replicas, the operator has accepted the risk
 	d.SealNonce, d.ProducerTableDigest, d.ProducerTableBytes = c.Nonce, c.ProducerTableDigest, c.ProducerTableBytes
-	d.Header = nil // every replica's file has it, and a replica without a file is healed from a whole copy
+	d.Header = nil // every replica file has it, and repair copies whole files
 	if c.End == storage.EndBefore(seg.Base) {
-		// No file, no bytes anywhere: nothing to compare a copy with.
+		// An empty segment has no file to verify.
 		sealed.State, sealed.DataBytes, sealed.Digest, sealed.Thin = SegmentAbandoned, 0, 0, false
 		if seg.Base == r.Start && len(c.Gone) == 0 {
-			d.DeleteTime = max(c.Time, 1) // nothing before it is left that could be deleted and take it along: an idle range would keep such entries for ever
+			d.DeleteTime = max(c.Time, 1) // otherwise an idle range would keep this entry forever, as no earlier segment is left to expire with it
 		}
 	}
 	if len(c.Gone) > 0 {
@@ -167,7 +166,7 @@ func closedBy(r *Range, seg *Segment, c *SealSegment) *Segment {
 	return sealed.With(d)
 }
 
-// recordedSeal answers a seal of what is sealed: the record, whatever the command brings.
+// recordedSeal returns the stored result for a segment that is already sealed.
 func recordedSeal(t *Topic, r *Range, seg *Segment, c *SealSegment) Result {
 	res := Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Segment: seg, Detail: "the segment is sealed"}
 	if seg.sealedBy(c.Nonce) {
@@ -181,7 +180,7 @@ func recordedSeal(t *Topic, r *Range, seg *Segment, c *SealSegment) Result {
 	return res
 }
 
-// voters counts the replicas of a segment among brokers, each once, but none of except.
+// voters counts the distinct replicas of seg that are in brokers and not in except.
 func voters(seg *Segment, brokers, except []storage.BrokerID) (n int) {
 	for i, b := range brokers {
 		if slices.Contains(seg.Replicas, b) && !slices.Contains(brokers[:i], b) && !slices.Contains(except, b) {
@@ -191,11 +190,10 @@ func voters(seg *Segment, brokers, except []storage.BrokerID) (n int) {
 	return n
 }
 
-// goneSpan is by how much the recorded end of a segment lies beyond what is left of it when replicas were given up. What they alone held may have
-// been read by somebody: none of its offsets may be given again, or that reader would skip what gets them. No open segment holds as many.
+// goneSpan is the offset gap added after a segment whose replicas were declared lost. Consumers may have read lost records, so their offsets must not be reused. It exceeds the capacity of any segment.
 const goneSpan = 1 << 40
 
-// giveUp makes of a seal one that has lost an unknown number of records from its end on, and returns that loss.
+// giveUp marks a seal as having lost an unknown number of trailing records, and returns the loss.
 func giveUp(sealed *Segment, c *SealSegment) *Loss {
 	sealed.State, sealed.DataBytes, sealed.Digest = SegmentSealed, c.DataBytes, c.Digest
 	sealed.End = storage.EndBefore(min(c.End.Next(), storage.MaxOffset-goneSpan) + goneSpan)
@@ -215,7 +213,7 @@ func (r *rules) malformedSeal(seg *Segment, c *SealSegment) string {
 	case c.Reason < SealSize || c.Reason > r.lastSealReason:
 		return "no reason"
 	}
-	// n-q+1 votes meet every quorum of q, so one of them holds each acknowledged record.
+	// n-q+1 votes intersect every quorum of q, so some voter has each acknowledged record.
 	if len(c.Gone) > 0 && c.Reason != SealOperator {
 		return "only an operator gives replicas up"
 	}

@@ -16,10 +16,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// A snapshot is a sequence of frames: one byte of kind, four of length (little endian), the payload. First the header, then each
-// topic by uid, followed by its ranges by id, each followed by its segments by seq; then the tombstones by uid; then the uids of buried ones; then consumer groups by topic and name; last an end frame
-// with the CRC32C of all bytes before it. Equal states make equal bytes. The level stands in the first frame, so that an older
-// process stops before it reads anything that it might misread.
+// A snapshot is a sequence of frames: a 1-byte kind, a 4-byte little-endian length, and the payload. The order is: header; topics by UID, each followed by its ranges and their segments; tombstones; compacted tombstones; consumer groups; and an end frame with the CRC32C of all preceding bytes. The encoding is deterministic. The header carries the feature level, so an older version stops before it can misread anything.
 const (
 	frameHeader    = 1
 	frameTopic     = 2
@@ -36,7 +33,7 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// frameWriter writes frames and sums them. The first error sticks.
+// frameWriter writes and checksums frames. The first error is sticky.
 type frameWriter struct {
 	w   *bufio.Writer
 	sum hash.Hash32
@@ -70,7 +67,7 @@ func (w *frameWriter) fail(err error) {
 	}
 }
 
-// WriteSnapshot writes the view. Equal states write equal bytes.
+// WriteSnapshot serializes the view deterministically.
 func (v *View) WriteSnapshot(out io.Writer) error {
 	st := &v.st
 	w := &frameWriter{w: bufio.NewWriterSize(out, 64<<10), sum: crc32.New(castagnoli)}
@@ -161,8 +158,7 @@ func (w *frameWriter) segments(r *Range) {
 	flush()
 }
 
-// Restore replaces the machine's state by a snapshot's. On an error the state is as it was and the machine has stopped:
-// storage.ErrNewerFormat (the snapshot is of a higher level), storage.ErrCorrupt, or the reader's error.
+// Restore loads a snapshot. On error the state is unchanged and the machine stops. It returns storage.ErrNewerFormat, storage.ErrCorrupt or the reader's error.
 func (m *Machine) Restore(in io.Reader) error {
 	if m.stopped != nil {
 		return m.stopped
@@ -180,7 +176,7 @@ func (m *Machine) Restore(in io.Reader) error {
 type frameReader struct {
 	r    *bufio.Reader
 	sum  hash.Hash32
-	kind byte // of the frame in buf, which was read but not yet taken
+	kind byte // of the peeked frame in buf
 	buf  []byte
 	have bool
 
@@ -219,7 +215,7 @@ func (r *frameReader) peek() (byte, error) {
 
 func eof(err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		return corrupt("it ends early")
+		return corrupt("unexpected end")
 	}
 	return err
 }
@@ -231,7 +227,7 @@ func (r *frameReader) take(kind byte, into proto.Message) error {
 		return err
 	}
 	if k != kind {
-		return corrupt("frame of kind %d where %d belongs", k, kind)
+		return corrupt("frame of kind %d, want %d", k, kind)
 	}
 	r.have = false
 	if err := proto.Unmarshal(r.buf, into); err != nil {
@@ -246,7 +242,7 @@ func (r *frameReader) state(understood storage.Level) (state, error) {
 		return state{}, err
 	}
 	if l := storage.Level(h.Level); l > understood {
-		return state{}, fmt.Errorf("level %d, this process understands %d: %w", l, understood, storage.ErrNewerFormat)
+		return state{}, fmt.Errorf("requires feature level %d, but this version supports %d: %w", l, understood, storage.ErrNewerFormat)
 	}
 	st := newState()
 	r.commons, r.allowed = st.commons, allowedUpTo(storage.Level(h.Level))
@@ -282,7 +278,7 @@ func (r *frameReader) state(understood storage.Level) (state, error) {
 	}
 	if uint64(st.byUID.Len()) != h.Topics || uint64(st.tombs.Len()) != h.Tombstones ||
 		st.byName.Len()+st.deleting.Len()+st.coming.Len() != st.byUID.Len() {
-		return state{}, corrupt("a topic stands twice")
+		return state{}, corrupt("duplicate topic")
 	}
 	want := r.sum.Sum32()
 	if k, err := r.peek(); err != nil {
@@ -293,7 +289,7 @@ func (r *frameReader) state(understood storage.Level) (state, error) {
 	return st, nil
 }
 
-// remember fills the index of nonces.
+// remember builds the nonce index.
 func (s *state) remember(uid storage.TopicUID, name string, create, del Nonce) {
 	s.nonces.ReplaceOrInsert(nonceEntry{name: name, nonce: create, uid: uid})
 	if !del.IsZero() {
@@ -380,7 +376,7 @@ func (r *frameReader) rangeOf(t *Topic) (*Range, error) {
 	return rng, nil
 }
 
-// topic decodes what stands in a topic's own record: no ranges.
+// topic decodes a topic without its ranges.
 func (d *decoder) topic(p *intrav1.TopicRecord) *Topic {
 	t := &Topic{UID: storage.TopicUID(d.id(p.Uid)), Name: p.Name, Nonce: Nonce(d.id(p.Nonce)), CreateTime: storage.Time(p.CreateTime),
 		Labels: d.labels(p.Labels), DeletionProtection: p.DeletionProtection, InitialRanges: int(p.InitialRanges),

@@ -65,7 +65,7 @@ func (s *state) markTiered(c *MarkTiered) Result {
 	case seg.owned() && seg.Object.Attempt == c.Attempt && seg.Object.Bytes == c.ObjectBytes && seg.Object.Bucket == c.Bucket:
 		res.Outcome, res.Already = OutcomeOK, true
 		return res
-	case seg.owned() && !seg.Uploading: // else it is being made anew
+	case seg.owned() && !seg.Uploading: // otherwise it is being replaced
 		res.Detail = "the segment has an object"
 		return res
 	case seg.Attempt != c.Attempt || !seg.Uploading:
@@ -79,17 +79,16 @@ func (s *state) markTiered(c *MarkTiered) Result {
 	next.Uploading = false
 	at := c.Time
 	if l := seg.Loss(); l != nil {
-		at = max(at, l.Time+1) // by whose clock ever: it holds what is left
+		at = max(at, l.Time+1) // the object must postdate the loss despite clock skew
 	}
 	next.Object = &Object{Attempt: c.Attempt, Bytes: c.ObjectBytes, Time: at, Place: s.commons.placeOf(placeKey{bucket: c.Bucket})}
 	return s.replaceClosed(t, r, &next)
 }
 
-// owned reports whether the segment has an object that is wanted as it is. One of a restore lies under another's name until it is copied, and one that is
-// outdated is uploaded anew.
+// owned reports whether the segment has an up-to-date object of its own, as opposed to a restored or outdated one.
 func (s *Segment) owned() bool { return s.Object != nil && s.Object.Origin == nil && !s.Outdated() }
 
-// Outdated reports whether the segment's object is from before its loss was recorded: it holds what was recorded then, of which only the front is left.
+// Outdated reports whether the segment's object predates its recorded loss.
 func (s *Segment) Outdated() bool {
 	l := s.Loss()
 	return s.Object != nil && l != nil && s.Object.Time <= l.Time
@@ -111,8 +110,8 @@ func (s *state) forgetObject(c *ForgetObject) Result {
 		return res
 	}
 	next := *seg
-	next.Object = nil              // and no upload is under way: the name is condemned from now on
-	next.LocalWanted = MaxReplicas // the copies are all that there is: as many as the policy wants again
+	next.Object = nil              // with no upload in progress, the name is now obsolete
+	next.LocalWanted = MaxReplicas // restore full local replication
 	return s.replaceClosed(t, r, &next)
 }
 
@@ -217,7 +216,7 @@ func (s *state) correctTimes(c *CorrectTimes) Result {
 	return res
 }
 
-// withTimes is the topic with other times of its restore and of its closed segments.
+// withTimes returns the topic with adjusted restore and segment timestamps.
 func (t *Topic) withTimes(right func(storage.Time) storage.Time, c *commons) (_ *Topic, changed bool) {
 	next := *t
 	next.MetaVersion++
@@ -266,17 +265,15 @@ func (s *state) forgetSegments(c *ForgetSegments) Result {
 	return Result{Outcome: OutcomeOK, UID: t.UID, MetaVersion: t.MetaVersion}
 }
 
-// Name is what the name of an object, or of a local copy (Attempt 0), says of itself.
+// Name is the parsed name of an object, or of a local replica if Attempt is 0.
 type Name struct {
 	Segment storage.SegmentID
 	Attempt uint32
-	// OfTopic: it is of the topic as a whole, such as a manifest's. Of Segment the topic alone counts then.
+	// OfTopic marks a topic-level object, such as a manifest. Only the topic of Segment is then used.
 	OfTopic bool
 }
 
-// Condemned says by which recorded fact a name is of nothing that lives, or is empty: then it may be the object of something, become it, or be
-// unknown, and must stay. A condemned name stays condemned, and MarkTiered refuses it for ever: whoever deletes it needs no clock for that. Absence is
-// no fact: of a topic that this view never had, it says nothing. since is when the fact was recorded, 0 where that is not kept.
+// Condemned returns why a name is permanently obsolete, or "" if it must be kept. MarkTiered always rejects an obsolete name, so deleting it is safe regardless of clocks. Names of unknown topics are not obsolete. since is when the name became obsolete, or 0 if unknown.
 func (v *View) Condemned(n Name) (why string, since storage.Time) {
 	if e, ok := v.st.tombs.Get(tombEntry{uid: n.Segment.Range.Topic}); ok && e.tomb != nil {
 		return "its topic was deleted", e.tomb.DeleteTime
@@ -291,7 +288,7 @@ func (v *View) Condemned(n Name) (why string, since storage.Time) {
 	if t.State == TopicDeleting {
 		return "its topic is being deleted", t.DeleteTime
 	}
-	if n.OfTopic { // what became of a segment says nothing of the rest
+	if n.OfTopic { // segment state does not apply to topic-level objects
 		return "", 0
 	}
 	r := t.Range(n.Segment.Range)
@@ -301,11 +298,11 @@ func (v *View) Condemned(n Name) (why string, since storage.Time) {
 	seg := r.Segment(n.Segment.Seq)
 	switch {
 	case seg == nil:
-		return "its segment was forgotten behind the start of its range", 0
+		return "its segment has expired", 0
 	case seg.State == SegmentAbandoned:
 		return "its segment was abandoned", 0
 	case seg.DeleteTime() != 0:
-		return "its segment lies before the start of its range", seg.DeleteTime()
+		return "its segment precedes the start of its range", seg.DeleteTime()
 	case n.Attempt == 0 || seg.Object != nil && seg.Object.Origin == nil && seg.Object.Attempt == n.Attempt:
 		return "", 0
 	case r.Restored && !seg.LossKnown():
@@ -313,7 +310,7 @@ func (v *View) Condemned(n Name) (why string, since storage.Time) {
 	case n.Attempt < seg.Attempt:
 		return "its segment has a later attempt", 0
 	case n.Attempt == seg.Attempt && !seg.Uploading:
-		return "its object was given up", 0
+		return "its object was discarded", 0
 	}
 	return "", 0
 }
@@ -352,7 +349,7 @@ func tierToProto(cmd Command, p *intrav1.MetadataCommand) bool {
 	return true
 }
 
-// tier decodes the commands of this file; nil for a body of another kind.
+// tier decodes the tiering commands, and returns nil for any other.
 func (d *decoder) tier(body any) Command {
 	switch b := body.(type) {
 	case *intrav1.MetadataCommand_RaiseAttempt:

@@ -7,8 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Tombstone is what stays of a topic that was forgotten: enough to know late commands for it. After long enough it is buried, and its uid alone stays, for ever: by that, objects
-// and copies that turn up late are known to be dead, and no import revives it.
+// Tombstone identifies delayed commands for a deleted topic. It is eventually compacted to just the UID, which is kept forever so that stray objects and replicas can be deleted and no import revives the topic.
 type Tombstone struct {
 	UID         storage.TopicUID
 	Name        string
@@ -30,7 +29,7 @@ func diedBefore(a, b *Tombstone) bool {
 	return bytes.Compare(a.UID[:], b.UID[:]) < 0
 }
 
-// dead reports whether a topic of this uid was forgotten.
+// dead reports whether the UID has a tombstone, compacted or not.
 func (s *state) dead(uid storage.TopicUID) bool {
 	return s.tombs.Has(tombEntry{uid: uid}) || s.buried.Has(uid)
 }
@@ -70,13 +69,12 @@ func (s *state) forgetTopic(c *ForgetTopic) Result {
 	return Result{Outcome: OutcomeOK, UID: t.UID, MetaVersion: tomb.MetaVersion}
 }
 
-// bury leaves of old tombstones their uids, when a topic that was deleted at this time is forgotten.
+// bury reduces tombstones that are old relative to the given time to their UIDs.
 func (s *state) bury(now storage.Time) {
 	r := s.rules()
 	for range r.buriedAtOnce {
 		oldest, ok := s.aging.Min()
-		// The nonces tell copies of a creation or deletion that are still on their way. A creation brings the uid, too, and finds it used; but a deletion that names none
-		// would hit the next life of the name. No copy is under way for a month. As one wrong clock can make a month of a moment, the newest stay whatever the times say.
+		// Nonces identify delayed duplicates. Without them, a delete that names no UID would hit a new topic of the same name. No duplicate is delayed for a month, but clocks can jump, so the newest tombstones are always kept.
 		if !ok || s.aging.Len() <= r.wholeTombstones || oldest.DeleteTime > now-r.tombstoneAge {
 			return
 		}
@@ -91,7 +89,7 @@ func (s *state) bury(now storage.Time) {
 	}
 }
 
-// buriedInFrame is how many uids a frame of a snapshot has.
+// buriedInFrame is the number of compacted tombstones per snapshot frame.
 const buriedInFrame = 16 << 10
 
 func (w *frameWriter) buried(st *state) {
@@ -111,7 +109,7 @@ func (w *frameWriter) buried(st *state) {
 	flush()
 }
 
-// buried reads n uids. Each must be a new one.
+// buried reads n distinct UIDs.
 func (r *frameReader) buried(st *state, n uint64) error {
 	for uint64(st.buried.Len()) < n {
 		var p intrav1.BuriedTopics
@@ -122,12 +120,12 @@ func (r *frameReader) buried(st *state, n uint64) error {
 		for b := p.Uids; len(b) >= len(storage.TopicUID{}); b = b[len(storage.TopicUID{}):] {
 			uid := storage.TopicUID(b[:len(storage.TopicUID{})])
 			if st.dead(uid) || st.topic(uid) != nil {
-				return corrupt("a buried topic stands twice")
+				return corrupt("duplicate compacted tombstone")
 			}
 			st.buried.ReplaceOrInsert(uid)
 		}
 		if have := st.buried.Len(); have == before || (have-before)*len(storage.TopicUID{}) != len(p.Uids) || uint64(have) > n {
-			return corrupt("malformed frame of buried topics")
+			return corrupt("malformed frame of compacted tombstones")
 		}
 	}
 	return nil

@@ -6,23 +6,23 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Nonce names one intent of a caller: 128 random bits, the same on every retry of the same intent.
+// Nonce is a random 128-bit request ID that stays the same across retries.
 type Nonce [16]byte
 
 // IsZero reports whether there is no nonce.
 func (n Nonce) IsZero() bool { return n == Nonce{} }
 
-// TopicState says whether a topic lives.
+// TopicState is the lifecycle state of a topic.
 type TopicState uint8
 
-// The states of a topic. A deleting topic has lost its name already, and one that is being imported has none yet: both are found by uid only.
+// Topic states. Deleting and importing topics can be found only by UID.
 const (
 	TopicActive TopicState = iota + 1
 	TopicDeleting
 	TopicImporting
 )
 
-// RangeState says what may happen to a range.
+// RangeState is the lifecycle state of a range.
 type RangeState uint8
 
 // The states of a range. A sealing range opens no new segment and still owns its slice; a sealed one has an end and children.
@@ -45,10 +45,10 @@ func (s RangeState) String() string {
 	return "unknown"
 }
 
-// SegmentState says what may happen to a segment.
+// SegmentState is the lifecycle state of a segment.
 type SegmentState uint8
 
-// The states of a segment. An abandoned segment ended at its base: it has no bytes anywhere, and its seq is never used again.
+// Segment states. An abandoned segment was sealed empty, and its sequence number is never reused.
 const (
 	SegmentOpen SegmentState = iota + 1
 	SegmentSealed
@@ -68,10 +68,10 @@ func (s SegmentState) String() string {
 	return "unknown"
 }
 
-// SealReason says why a pass was run.
+// SealReason is why a segment was sealed.
 type SealReason uint8
 
-// The reasons of a seal. The numbers stand in Raft logs and never change.
+// Seal reasons. The values are stored in Raft logs and must not change.
 const (
 	SealSize             SealReason = 1
 	SealAge              SealReason = 2
@@ -90,14 +90,14 @@ const (
 	SealFlush            SealReason = 15
 )
 
-// The words are those of replication.Reason, which the log has.
+// The names match replication.Reason.
 var sealReasons = [...]string{
 	SealSize: "size", SealAge: "age", SealPrimaryRestarted: "restart", SealTopicDeleted: "delete", SealDrain: "drain",
 	SealUnderReplicated: "under-replicated", SealFailedCopy: "failed", SealSplit: "split", SealMerge: "merge", SealOperator: "operator",
 	SealNotConfirmed: "unconfirmed", SealPrimaryGone: "primary-gone", SealFenced: "fenced", SealNoQuorum: "no-quorum", SealFlush: "flush",
 }
 
-// String is the reason in words; empty for none.
+// String returns the reason's name, or "" for none.
 func (r SealReason) String() string {
 	if int(r) < len(sealReasons) {
 		return sealReasons[r]
@@ -105,36 +105,33 @@ func (r SealReason) String() string {
 	return "unknown"
 }
 
-// Segment is one segment as recorded. It is immutable; whoever holds one may keep it and must not write to its slices, nor to what it points at. Its size
-// counts: a broker holds millions. What only few have stands in Details.
+// Segment is the metadata of a segment. It is deeply immutable. A broker holds millions, so rarely used fields belong in Details.
 type Segment struct {
 	ID   storage.SegmentID
 	Base storage.Offset // offset of its first record
 
-	// Once sealed or abandoned (End then equals Base). Never changed again.
+	// Set once, when sealed or abandoned. End equals Base if abandoned.
 	End       storage.End
 	DataBytes uint64 // length of the file's header and batches, without footer
 	Digest    storage.Digest
 	SealTime  storage.Time
 
-	CreateTime storage.Time // 0: a restore brought it back
-	// Replicas are ordered; the head is the primary. Once sealed, they are the brokers that hold a copy that counts, and these change by UpdateReplicas and
-	// ResolveSegment.
+	CreateTime storage.Time // 0 if restored from a bucket
+	// Replicas lists the primary first. After the seal it lists the confirmed replicas, and changes through UpdateReplicas and ResolveSegment.
 	Replicas []storage.BrokerID
-	Object   *Object  // where it lies in a bucket; nil: it does not
-	details  *Details // shared by versions of the segment, hence written by nobody; nil: none
+	Object   *Object  // nil unless tiered
+	details  *Details // shared and read-only; may be nil
 
-	Attempt        uint32 // newest name that an upload was given; 0: none
-	ReplicaVersion uint32 // rises with every change of Replicas, Incoming and Loss
+	Attempt        uint32 // latest upload attempt, or 0
+	ReplicaVersion uint32 // incremented when Replicas, Incoming or Loss changes
 
 	State             SegmentState
-	Quorum            uint8 // q of every acknowledgement and pass of this segment
-	ReplicationFactor uint8 // what the policy wanted when it was opened: n and q come of it, and stay
+	Quorum            uint8 // write quorum
+	ReplicationFactor uint8 // from the policy when the segment was opened
 	SealReason        SealReason
-	LocalWanted       uint8 // most local copies that are wanted: MaxReplicas unless DropLocal lowered it. See WantedCopies
+	LocalWanted       uint8 // MaxReplicas unless lowered by DropLocal; see WantedReplicas
 	Uploading         bool  // the upload of Attempt may still be marked
-	// Thin: fewer copies than Quorum held all of it when it was sealed. What a quorum had acknowledged before is on as many disks as ever; what was still
-	// waiting for one is in, and must not be acknowledged by this end.
+	// Thin means that fewer than Quorum replicas had all the data at the seal. Acknowledged records are unaffected, but pending ones must not be acknowledged based on End.
 	Thin bool
 }
 
@@ -146,10 +143,10 @@ type Object struct {
 	*Place  // never nil
 }
 
-// Place is where objects lie. Many share one: nobody may write to it.
+// Place is the location of objects. It is shared and read-only.
 type Place struct {
 	Bucket string // URL
-	// Origin is under whose names they lie, if those are not this topic's: they were restored and not copied yet, and are never deleted from here.
+	// Origin is set for restored objects that still belong to another topic. This cluster never deletes them.
 	Origin *Origin
 }
 
@@ -159,8 +156,7 @@ type Origin struct {
 	Topic   storage.TopicUID
 }
 
-// Loss is what an operator has given up of a segment: Places, and everything from From on, which is behind the end where only places were lost. End stays the
-// recorded one, so that readers can be told how much is missing.
+// Loss is the part of a segment that an operator declared lost: Places, and everything starting at From. From is past the end if only Places are lost. The segment's End is unchanged, so readers can be told the size of the gap.
 type Loss struct {
 	From      storage.Offset
 	DataBytes uint64 // of what remains: header and batches, those in Places included
@@ -168,7 +164,7 @@ type Loss struct {
 	Time      storage.Time
 	Nonce     Nonce
 	Places    []LostPlace
-	// Held is what the object holds that was there then; zero: what the seal recorded.
+	// Held describes the object that existed at the time of the loss. Zero means that it matches the seal.
 	Held Held
 }
 
@@ -179,7 +175,7 @@ type Held struct {
 	Digest    storage.Digest
 }
 
-// At is the lost place over an offset.
+// At returns the lost region that contains an offset.
 func (l *Loss) At(o storage.Offset) (LostPlace, bool) {
 	for _, p := range l.Places {
 		if o >= p.Base && o-p.Base < storage.Offset(p.Records) {
@@ -189,7 +185,7 @@ func (l *Loss) At(o storage.Offset) (LostPlace, bool) {
 	return LostPlace{}, false
 }
 
-// Begin is where to begin at a time if a copy from before the loss says o: where every copy without what is lost says, at the first lost place that may be of that time.
+// Begin adjusts o, the result of a timestamp lookup on a replica that predates the loss, to match the other replicas. They return the first lost region that may contain the timestamp.
 func (l *Loss) Begin(at storage.Time, o storage.Offset) storage.Offset {
 	o = min(o, l.From)
 	for _, p := range l.Places {
@@ -200,16 +196,16 @@ func (l *Loss) Begin(at storage.Time, o storage.Offset) storage.Offset {
 	return o
 }
 
-// LostPlace is where batches of a segment are lost. One of kind "lost" stands there in every copy, of the same length, so that nothing behind it moves.
+// LostPlace is a region of lost batches. Every replica holds a placeholder batch of the same length there, so later positions do not move.
 type LostPlace struct {
 	Pos      int64 // in the segment's file
 	Bytes    uint32
 	Base     storage.Offset
 	Records  uint32
-	Appended storage.Time // of the first whole batch behind it
+	Appended storage.Time // of the next intact batch
 }
 
-// MaxLostPlaces bounds those of one segment.
+// MaxLostPlaces limits the lost regions per segment.
 const MaxLostPlaces = 1000
 
 func (p LostPlace) valid() bool {
@@ -217,7 +213,7 @@ func (p LostPlace) valid() bool {
 		p.Base <= storage.MaxOffset-storage.Offset(p.Records)
 }
 
-// validPlaces reports whether places are in order and lie in a segment from base on, before end and within bytes.
+// validPlaces reports whether places are sorted and within the given offsets and size.
 func validPlaces(places []LostPlace, base storage.Offset, end storage.End, bytes uint64) bool {
 	pos := int64(0)
 	for _, p := range places {
@@ -229,7 +225,7 @@ func validPlaces(places []LostPlace, base storage.Offset, end storage.End, bytes
 	return true
 }
 
-// Remaining is the end, length and digest of what every copy must hold: the recorded seal, less what was given up.
+// Remaining returns the end, length and digest that every replica must have: the sealed data minus any loss.
 func (s *Segment) Remaining() (end storage.End, dataBytes uint64, digest storage.Digest) {
 	if l := s.Loss(); l != nil {
 		return storage.EndBefore(l.From), l.DataBytes, l.Digest
@@ -237,7 +233,7 @@ func (s *Segment) Remaining() (end storage.End, dataBytes uint64, digest storage
 	return s.End, s.DataBytes, s.Digest
 }
 
-// Stored is what the segment's object holds: what remains, or more if the object is outdated.
+// Stored describes the segment's object. It exceeds Remaining if the object is outdated.
 func (s *Segment) Stored() Held {
 	switch {
 	case !s.Outdated():
@@ -249,22 +245,21 @@ func (s *Segment) Stored() Held {
 	return Held{s.End, s.DataBytes, s.Digest}
 }
 
-// HasData reports whether a closed segment has bytes that copies must hold.
+// HasData reports whether a sealed segment has any data left.
 func (s *Segment) HasData() bool {
 	end, _, _ := s.Remaining()
 	return s.State == SegmentSealed && end > storage.EndBefore(s.Base)
 }
 
-// WantedCopies is how many copies of a sealed segment are wanted where the topic's policy wants so many: as many, unless it was evicted to fewer. What
-// the policy said when the segment was opened does not count any more.
+// WantedCopies returns the target replica count of a sealed segment: the policy's current factor, or fewer after eviction.
 func (s *Segment) WantedCopies(policy int) int {
 	return min(int(s.LocalWanted), policy)
 }
 
-// LossKnown reports whether the number of records in Loss is known: not where replicas of an open segment were given up.
+// LossKnown reports whether the number of lost records is known. It is not if replicas of an open segment were lost.
 func (s *Segment) LossKnown() bool { return s.SealReason != SealOperator }
 
-// Primary is the broker that appends: the head of the set.
+// Primary returns the first replica, which handles appends.
 func (s *Segment) Primary() storage.BrokerID { return s.Replicas[0] }
 
 // N is the size of the replica set.
@@ -277,31 +272,31 @@ type Parent struct {
 	End   storage.End
 }
 
-// Range is one range as recorded. It is immutable; whoever holds one may keep it and must not write to its slices.
+// Range is the metadata of a range. It is deeply immutable.
 type Range struct {
 	ID      storage.RangeID
 	Slice   storage.Slice
 	State   RangeState
 	Parents []Parent // none for an initial range, one after a split, two after a merge
-	// Children took the range's place, by position; none while it is active.
+	// Children are the ranges that replaced this one, by position.
 	Children []storage.RangeID
-	Start    storage.Offset // first offset still there
-	// Restored: a restore has ended the range at what it could bring back. What lay beyond is lost.
+	Start    storage.Offset // first retained offset
+	// Restored means that a restore sealed the range, and any later records are lost.
 	Restored bool
 	// NextTimeline is the timeline of a sealing range's successor. Only a cluster
 	// recovery makes sealing ranges.
 	NextTimeline storage.Timeline
-	// SealedEnd is the end of the closed segments: where the next segment begins, and where the open one began.
+	// SealedEnd is the end of the sealed segments, and the base of the open or next one.
 	SealedEnd storage.End
-	// NextSegment is the seq that the next segment takes.
+	// NextSegment is the sequence number of the next segment.
 	NextSegment uint32
 	// Closed are the sealed and abandoned segments, by seq, hence by base.
 	Closed []*Segment
-	// Open is the segment that takes the appends, or nil.
+	// Open is the active segment, or nil.
 	Open *Segment
 }
 
-// Len is how many segments the range has, the open one and abandoned ones included.
+// Len returns the number of segments, including open and abandoned ones.
 func (r *Range) Len() int {
 	n := len(r.Closed)
 	if r.Open != nil {
@@ -322,7 +317,7 @@ func (r *Range) Segment(seq uint32) *Segment {
 	return r.Closed[i]
 }
 
-// Last returns the newest segment: the open one, or the last that was closed, or nil if the range never had one.
+// Last returns the newest segment, or nil.
 func (r *Range) Last() *Segment {
 	if r.Open != nil {
 		return r.Open
@@ -333,9 +328,7 @@ func (r *Range) Last() *Segment {
 	return r.Closed[len(r.Closed)-1]
 }
 
-// SegmentAt returns the segment that holds offset o: a sealed one whose [base, end) holds it, or the open one if o is not below
-// its base (how far that reaches, its primary knows). Nil: below Start or beyond everything that was opened. Abandoned segments
-// hold nothing. It does not allocate.
+// SegmentAt returns the segment that contains offset o, or nil. The open segment matches any offset from its base, since only its primary knows its end. It does not allocate.
 func (r *Range) SegmentAt(o storage.Offset) *Segment {
 	if o < r.Start {
 		return nil
@@ -343,7 +336,7 @@ func (r *Range) SegmentAt(o storage.Offset) *Segment {
 	if r.Open != nil && o >= r.Open.Base {
 		return r.Open
 	}
-	// The first closed segment that ends beyond o. Ends never fall from one to the next.
+	// Find the first segment that ends after o. Ends never decrease.
 	i, _ := slices.BinarySearchFunc(r.Closed, o, func(s *Segment, o storage.Offset) int {
 		if s.End.Holds(o) {
 			return 1
@@ -356,20 +349,19 @@ func (r *Range) SegmentAt(o storage.Offset) *Segment {
 	return r.Closed[i]
 }
 
-// Topic is one topic as recorded at MetaVersion. It is immutable; whoever holds one may keep it and must not write to its slices
-// or map. None of its methods allocates unless said.
+// Topic is the metadata of a topic at MetaVersion. It is deeply immutable. Its methods do not allocate unless noted.
 type Topic struct {
 	UID                storage.TopicUID
 	Name               string
 	Nonce              Nonce // of the creation
 	CreateTime         storage.Time
-	RestoreTime        storage.Time // when a restore brought it back; 0: it was created here
-	CorrectedUntil     storage.Time // until when times were corrected for a clock that was set ahead
+	RestoreTime        storage.Time // 0 unless restored from a bucket
+	CorrectedUntil     storage.Time // Until of the last forward CorrectTimes
 	Labels             map[string]string
 	DeletionProtection bool
 	InitialRanges      int
-	Policy             string // name of the policy that it is bound to; empty: "default"
-	MetaVersion        uint64 // rises with every change of the topic, its ranges or its segments; from 1
+	Policy             string // empty means "default"
+	MetaVersion        uint64 // starts at 1; incremented when the topic, its ranges or its segments change
 	State              TopicState
 	DeleteNonce        Nonce
 	DeleteTime         storage.Time
@@ -381,20 +373,19 @@ type Topic struct {
 	updates     []appliedUpdate // the newest, oldest first
 }
 
-// appliedUpdate remembers which UpdateTopic made which version. One that is remembered no more meets its expected version, which never comes back: it is refused, not
-// applied twice.
+// appliedUpdate records the version that an UpdateTopic produced. After it is evicted, a duplicate fails the version check instead.
 type appliedUpdate struct {
 	nonce   Nonce
 	version uint64
 }
 
-// Ranges are all ranges, sealed ones included, by (timeline, seq). The slice is the topic's own.
+// Ranges returns all ranges, including sealed ones, by (timeline, seq). The slice must not be modified.
 func (t *Topic) Ranges() []*Range { return t.ranges }
 
-// Owners are the ranges that own a slice of the keyspace now (active or sealing), by position. The slice is the topic's own.
+// Owners returns the active and sealing ranges by position. The slice must not be modified.
 func (t *Topic) Owners() []*Range { return t.owners }
 
-// Segments is how many segments all ranges have.
+// Segments returns the number of segments in all ranges.
 func (t *Topic) Segments() int { return t.segments }
 
 // Range returns the range of this id, or nil.
@@ -448,7 +439,7 @@ func (t *Topic) Head(id storage.RangeID) *Segment {
 	return r.Open
 }
 
-// withRange returns a copy of t at the next version in which r stands in place of the range of its id. Owners are rebuilt.
+// withRange returns the next version of t, with r replacing the range of the same ID.
 func (t *Topic) withRange(r *Range) *Topic {
 	next := *t
 	next.MetaVersion++

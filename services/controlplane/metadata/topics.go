@@ -32,7 +32,7 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	if err := s.rules().validBinding(c.Policy); err != nil {
 		return refuse(OutcomeInvalid, err.Error())
 	}
-	// The nonce is looked for before the name: its topic may have lost the name since.
+	// Check the nonce first, because its topic may have been deleted.
 	if e, ok := s.nonces.Get(nonceEntry{name: c.Name, nonce: c.Nonce}); ok {
 		t := s.topic(e.uid)
 		switch {
@@ -67,7 +67,7 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	return ofTopic(t, false)
 }
 
-// settingsHash is of what a retry of a creation must bring again. It is recorded, so it must never change its meaning.
+// settingsHash hashes the settings that a retried create must repeat. It is stored, so it must never change.
 func settingsHash(c *CreateTopic) uint64 {
 	h := xxhash.New()
 	num := func(n int) {
@@ -89,7 +89,7 @@ func settingsHash(c *CreateTopic) uint64 {
 	return h.Sum64()
 }
 
-// named finds the active topic that a command means, or why there is none.
+// named finds the active topic that a command targets, or returns the rejection.
 func (s *state) named(name string, uid storage.TopicUID) (*Topic, Result) {
 	e, ok := s.byName.Get(nameEntry{name: name})
 	if !ok {
@@ -102,7 +102,7 @@ func (s *state) named(name string, uid storage.TopicUID) (*Topic, Result) {
 }
 
 func (s *state) updateTopic(c *UpdateTopic) Result {
-	// The uid is not optional: versions begin anew with each life of a name, and a late copy must not meet its version there.
+	// The UID is required because versions restart when a name is reused.
 	if c.Nonce.IsZero() || c.ExpectVersion == 0 || c.UID.IsZero() {
 		return refuse(OutcomeInvalid, "no nonce, expected version or uid")
 	}
@@ -151,7 +151,7 @@ func (s *state) deleteTopic(c *DeleteTopic) Result {
 	if c.Nonce.IsZero() {
 		return refuse(OutcomeInvalid, "no nonce")
 	}
-	// The nonce is looked for before the name: by now another life of the topic may bear it.
+	// Check the nonce first, because the name may have been reused.
 	if e, ok := s.nonces.Get(nonceEntry{name: c.Name, nonce: c.Nonce, delete: true}); ok {
 		return Result{Outcome: OutcomeOK, Already: true, UID: e.uid}
 	}

@@ -8,29 +8,29 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Config is a Host's settings. None has a default.
+// Config configures a Host. There are no defaults.
 type Config struct {
-	// Dir is the folder of the Raft log, snapshots and identity.
+	// Dir holds the Raft log, snapshots and identity.
 	Dir string
 	// Address is host:port of the listener. Port 0 picks a free one; an empty host is 127.0.0.1.
 	Address string
-	// Advertise is host:port under which the others reach this broker. Empty: the address that it listens on.
+	// Advertise is the host:port that peers dial. It defaults to the listen address.
 	Advertise string
 	// ElectionTimeout is how long a follower waits for its leader.
 	ElectionTimeout time.Duration
-	// SnapshotEntries is after how many applied commands a group writes a snapshot.
+	// SnapshotEntries is the number of applied commands between snapshots.
 	SnapshotEntries int
 	// CommandTimeout bounds one proposal or linearizable read if the caller's ctx has no nearer deadline.
 	CommandTimeout time.Duration
 }
 
-// Identity is whose folder it is.
+// Identity identifies the owner of a Raft directory.
 type Identity struct {
 	Cluster storage.ClusterID
 	Broker  storage.BrokerID
-	// Joining allows replicas that the others' logs make.
+	// Joining allows creating replicas that join existing groups.
 	Joining bool
-	// Generation is the least number of this broker's replicas.
+	// Generation is the lowest replica number of this broker.
 	Generation uint32
 }
 
@@ -38,7 +38,7 @@ type Identity struct {
 type Addresses interface {
 	// RaftAddress returns host:port of a broker, if known. It must not block.
 	RaftAddress(storage.BrokerID) (string, bool)
-	// Returns is how often a broker was gone and came back. Connections from before its return are not used any more. It must not block.
+	// Returns counts how often a broker has come back online. Older connections are discarded. It must not block.
 	Returns(storage.BrokerID) uint64
 }
 
@@ -48,6 +48,6 @@ type Deps struct {
 	Addresses Addresses
 	// TLS secures the connections. Nil: plaintext.
 	TLS rafttransport.Security
-	// Level is the highest that this process understands.
+	// Level is the highest supported feature level.
 	Level storage.Level
 }

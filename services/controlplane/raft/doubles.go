@@ -15,8 +15,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Doubles stand in for brokers whose disks are lost, in the process of a recovery: each is empty, takes the log of the one that was left, and votes for it. An
-// empty replica never stands for election itself, as it knows no members, and has the whole log before it counts for anything.
+// Doubles runs temporary in-process replicas for lost brokers during a recovery. Each starts empty, replicates the survivor's log and votes for it. An empty replica knows no members, so it never campaigns.
 type Doubles struct {
 	cfg     Config
 	cluster storage.ClusterID
@@ -25,12 +24,12 @@ type Doubles struct {
 	hosts   map[storage.BrokerID]*Host
 }
 
-// NewDoubles does no I/O. The doubles keep their files in cfg.Dir, and book learns where they listen.
+// NewDoubles returns stand-ins that store their files in cfg.Dir and publish their addresses to book. It does no I/O.
 func NewDoubles(cfg Config, cluster storage.ClusterID, deps Deps, book *LocalBook) *Doubles {
 	return &Doubles{cfg: cfg, cluster: cluster, deps: deps, book: book, hosts: map[storage.BrokerID]*Host{}}
 }
 
-// Start starts the double of a voter of a group.
+// Start starts a stand-in for a voter.
 func (d *Doubles) Start(ctx context.Context, shard uint64, r voters.Replica) error {
 	h := d.hosts[r.Broker]
 	if h == nil {
@@ -51,7 +50,7 @@ func (d *Doubles) Start(ctx context.Context, shard uint64, r voters.Replica) err
 	return h.Start(shard, false, false, func(uint64, uint64) sm.IConcurrentStateMachine { return blank{} })
 }
 
-// Close ends all doubles, and removes what they have written.
+// Close stops all stand-ins and deletes their files.
 func (d *Doubles) Close() error {
 	for _, h := range d.hosts {
 		h.Close()
@@ -60,13 +59,13 @@ func (d *Doubles) Close() error {
 	return os.RemoveAll(filepath.Join(d.cfg.Dir, "doubles"))
 }
 
-// LocalBook is where the replicas of one process listen.
+// LocalBook holds the addresses of in-process replicas.
 type LocalBook struct {
 	mu sync.Mutex
 	at map[storage.BrokerID]string
 }
 
-// Set notes where the replicas of a broker listen.
+// Set records a broker's address.
 func (b *LocalBook) Set(id storage.BrokerID, address string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -87,7 +86,7 @@ func (b *LocalBook) RaftAddress(id storage.BrokerID) (string, bool) {
 // Returns implements Addresses.
 func (b *LocalBook) Returns(storage.BrokerID) uint64 { return 0 }
 
-// blank is the machine of a double. It keeps nothing, and is never asked for anything.
+// blank is the state machine of a stand-in. It stores nothing.
 type blank struct{}
 
 var errBlank = errors.New("a stand-in has no state")

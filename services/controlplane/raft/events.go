@@ -2,7 +2,7 @@ package raft
 
 import "github.com/lni/dragonboat/v4/raftio"
 
-// listener passes on what the library tells of its groups: who leads, that members changed, that a replica of ours was removed.
+// listener forwards dragonboat's leadership and membership events.
 type listener struct{ ev Events }
 
 var (
@@ -10,22 +10,22 @@ var (
 	_ raftio.ISystemEventListener = listener{}
 )
 
-// LeaderUpdated passes on who leads which group.
+// LeaderUpdated reports a leader change.
 func (l listener) LeaderUpdated(info raftio.LeaderInfo) { l.ev.Leader(info.ShardID, info.LeaderID) }
 
-// MembershipChanged passes on that a group has other members.
+// MembershipChanged reports a membership change.
 func (l listener) MembershipChanged(info raftio.NodeInfo) { l.ev.Members(info.ShardID) }
 
-// NodeReady passes on that a replica has begun to run: from here on its members can be asked for.
+// NodeReady reports that a replica has started and its membership can be read.
 func (l listener) NodeReady(info raftio.NodeInfo) { l.ev.Members(info.ShardID) }
 
-// NodeDeleted passes on that a replica of this broker was taken out of its group.
+// NodeDeleted reports that a local replica was removed from its group.
 func (l listener) NodeDeleted(info raftio.NodeInfo) { l.ev.Deleted(info.ShardID, info.ReplicaID) }
 
-// SnapshotRecovered passes on that a group may have other members: a snapshot brings them without a change.
+// SnapshotRecovered reports a membership change, since a snapshot may contain one.
 func (l listener) SnapshotRecovered(info raftio.SnapshotInfo) { l.ev.Members(info.ShardID) }
 
-// NodeHostShuttingDown is not of interest, as the ones below.
+// NodeHostShuttingDown does nothing.
 func (l listener) NodeHostShuttingDown() {}
 
 // NodeUnloaded does nothing.

@@ -13,14 +13,13 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// leftovers of a recovery stand beside the folder.
+// Suffixes of the sibling directories that a recovery creates.
 const (
 	recoveringSuffix = ".recovering"
 	backupSuffix     = ".before-recover"
 )
 
-// CopyFolder copies a folder that nobody writes to, so that a recovery can work on the copy, which lies beside it. A folder that can't be replaced by its
-// copy later is refused before anything is written: storage.ErrConflict, storage.ErrDiskFull.
+// CopyFolder copies an idle Raft directory to a sibling for recovery. It returns storage.ErrConflict or storage.ErrDiskFull, before writing anything, if the copy could not replace the original.
 func CopyFolder(dir string) (copied string, err error) {
 	if err := mayExchange(dir); err != nil {
 		return "", err
@@ -29,7 +28,7 @@ func CopyFolder(dir string) (copied string, err error) {
 		return "", err
 	}
 	copied = dir + recoveringSuffix
-	err = os.RemoveAll(copied) // of a recovery that was cut off
+	err = os.RemoveAll(copied) // left by an interrupted recovery
 	if err == nil {
 		err = os.CopyFS(copied, os.DirFS(dir))
 	}
@@ -42,23 +41,23 @@ func CopyFolder(dir string) (copied string, err error) {
 	return copied, nil
 }
 
-// mayExchange refuses a folder that can't be replaced as a whole, before any work is done.
+// mayExchange rejects a directory that cannot be swapped atomically.
 func mayExchange(dir string) error {
 	var own, parent unix.Stat_t
 	if err := errors.Join(unix.Stat(dir, &own), unix.Stat(filepath.Dir(dir), &parent)); err != nil {
 		return err
 	}
 	if own.Dev != parent.Dev {
-		return fmt.Errorf("%s is a volume of its own, and can't be replaced as a whole: move what is in it to a folder on the same volume, and name that one in raft_dir: %w", dir,
+		return fmt.Errorf("%s is a mount point and cannot be replaced atomically: move its contents to a subdirectory and set raft_dir to that: %w", dir,
 			storage.ErrConflict)
 	}
 	return nil
 }
 
-// workRoom is what stand-ins and the state of the groups take beside the copy.
+// workRoom is the extra space needed for stand-ins and exported snapshots.
 const workRoom = 128 << 20
 
-// hasRoom refuses a disk on which the work would end half way: the Raft library ends the process there.
+// hasRoom checks free space up front, because dragonboat crashes on a full disk.
 func hasRoom(dir string) error {
 	need := int64(workRoom)
 	err := filepath.WalkDir(dir, func(_ string, d fs.DirEntry, err error) error {
@@ -81,7 +80,7 @@ func hasRoom(dir string) error {
 	return nil
 }
 
-// ownAll gives a copy, and all that was written in it since, to the owner of the folder: an operator recovers as root what a broker then has to open.
+// ownAll gives the copy the original's owner, since recovery may run as root.
 func ownAll(dir, copied string) error {
 	var st unix.Stat_t
 	if err := unix.Stat(dir, &st); err != nil {
@@ -98,26 +97,26 @@ func ownAll(dir, copied string) error {
 	})
 }
 
-// ExchangeFolder puts a copy of CopyFolder in the place of a folder, and the folder beside it. Whoever looks finds the one or the other, whole.
+// ExchangeFolder atomically replaces a directory with the copy made by CopyDir, and keeps the original as a sibling.
 func ExchangeFolder(dir, copied string) (backup string, err error) {
 	if err := ownAll(dir, copied); err != nil {
-		return "", fmt.Errorf("give the recovered copy to the owner of %s: %w", dir, err)
+		return "", fmt.Errorf("chown the recovered copy to the owner of %s: %w", dir, err)
 	}
 	err = filepath.WalkDir(copied, func(path string, _ fs.DirEntry, err error) error {
 		if err != nil {
 			return err
 		}
-		return syncDir(path) // of files as well
+		return syncDir(path) // also works for files
 	})
 	if err != nil {
 		return "", fmt.Errorf("sync the recovered copy: %w", err)
 	}
 	if err := exchange(copied, dir); err != nil {
-		return "", fmt.Errorf("put the recovered copy in the place of %s, which is as it was: %w", dir, err)
+		return "", fmt.Errorf("replace %s with the recovered copy (the original is unchanged): %w", dir, err)
 	}
 	backup = fmt.Sprintf("%s%s-%s", dir, backupSuffix, time.Now().UTC().Format("20060102T150405"))
 	if err := os.Rename(copied, backup); err != nil {
-		return "", fmt.Errorf("the folder is recovered; what it was before is not kept: %w", err)
+		return "", fmt.Errorf("recovery succeeded, but the original directory could not be kept: %w", err)
 	}
 	return backup, syncDir(filepath.Dir(dir))
 }

@@ -2,5 +2,5 @@ package raft
 
 import "golang.org/x/sys/unix"
 
-// exchange swaps two folders of one volume in one step.
+// exchange atomically swaps two directories on one volume.
 func exchange(a, b string) error { return unix.RenamexNp(a, b, unix.RENAME_SWAP) }

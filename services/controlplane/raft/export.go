@@ -10,13 +10,13 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/voters"
 )
 
-// Export writes the state of a group to a folder, from which importGroup reads it.
+// Export writes a group's state to a directory for ImportGroup.
 func (h *Host) Export(ctx context.Context, shard uint64, to string) error {
 	_, err := h.nh.SyncRequestSnapshot(ctx, shard, dragonboat.SnapshotOption{Exported: true, ExportPath: to})
 	return err
 }
 
-// Changed is the last change of a group's members that is applied here.
+// Changed returns the index of the last locally applied membership change.
 func (h *Host) Changed(shard uint64) (index uint64, known bool) {
 	for _, info := range h.nh.GetNodeHostInfo(dragonboat.NodeHostInfoOption{SkipLogInfo: true}).ShardInfoList {
 		if info.ShardID == shard && !info.Pending {
@@ -26,7 +26,7 @@ func (h *Host) Changed(shard uint64) (index uint64, known bool) {
 	return 0, false
 }
 
-// ImportGroup makes this broker, under its next number, the only member of an exported group. The host is closed. The number counts once it was put.
+// ImportGroup makes this broker, with its next replica number, the only member of an exported group. The host must be closed, and the caller must persist the number.
 func (h *Host) ImportGroup(shard uint64, from string) (Numbered, error) {
 	replica := voters.Replica{Broker: h.id.Broker, Number: h.Numbers.Number(shard) + 1}
 	library := h.library

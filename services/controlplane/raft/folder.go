@@ -21,29 +21,33 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Files of the folder. What else there is belongs to the library.
+// Files in the Raft directory. All others belong to dragonboat.
 const (
-	IdentityFile = "IDENTITY"      // "cluster X broker Y\n": whose folder this is; made first, never changed
-	LevelFile    = "LEVEL"         // "level N\n": a process that understands less than N refuses the folder unread
-	JoinedFile   = "JOINED"        // "generation N joining\n", later "generation N\n": the replicas joined groups that others founded
-	numbersFile  = "REPLICAS"      // "group G number N\n" a line: replicas that came after the generation
-	lockFile     = "LOCK.malachi"  // held while the folder is open
-	statusFile   = "dragonboat.ds" // the library's record of what it was opened with
-	hostIDFile   = "NODEHOST.ID"   // dragonboat's copy of the broker ID
+	IdentityFile = "IDENTITY" // "cluster X broker Y
+	// "; written first and never changed
+	LevelFile = "LEVEL" // "level N
+	// "; the feature level required to open the directory
+	JoinedFile = "JOINED" // "generation N joining
+	// ", then "generation N
+	// "; present if the replicas joined existing groups
+	numbersFile = "REPLICAS" // "group G number N
+	// " for each replica newer than the generation
+	lockFile   = "LOCK.malachi"  // held while the directory is open
+	statusFile = "dragonboat.ds" // dragonboat's record of its settings
+	hostIDFile = "NODEHOST.ID"   // dragonboat's copy of the broker ID
 )
 
 // sumBytes is the length of the checksum at the start of statusFile and hostIDFile.
 const sumBytes = 8
 
-// InspectFolder reports whether the folder has never been used. It writes nothing. storage.ErrNewerFormat: a higher level than
-// understood was met here; storage.ErrDataDirRefused: it belongs to another broker or cluster.
+// InspectFolder reports whether the directory is unused, without writing to it. It returns storage.ErrNewerFormat for an unsupported feature level, and storage.ErrDataDirRefused if another broker or cluster owns it.
 func InspectFolder(dir string, id Identity, understood storage.Level) (fresh bool, err error) {
 	level, err := readLevel(dir)
 	if err != nil {
 		return false, err
 	}
 	if level > understood {
-		return false, fmt.Errorf("%s was written at level %d, this process understands %d: %w", dir, level, understood,
+		return false, fmt.Errorf("%s was written at feature level %d, but this version supports %d: %w", dir, level, understood,
 			storage.ErrNewerFormat)
 	}
 	b, err := os.ReadFile(filepath.Join(dir, IdentityFile))
@@ -51,7 +55,7 @@ func InspectFolder(dir string, id Identity, understood storage.Level) (fresh boo
 		return true, nil
 	}
 	if err != nil {
-		return false, fmt.Errorf("inspect the raft folder: %w", err)
+		return false, fmt.Errorf("inspect the Raft directory: %w", err)
 	}
 	if got := string(b); got != id.line() {
 		return false, fmt.Errorf("%s belongs to %.80q, this is %q: %w", dir, strings.TrimSpace(got), strings.TrimSpace(id.line()),
@@ -64,42 +68,41 @@ func (id Identity) line() string {
 	return fmt.Sprintf("cluster %s broker %s\n", id.Cluster, id.Broker)
 }
 
-// LockFolder makes the folder where it is missing and takes it for this process alone. The library's own locks do not keep out a
-// second opening by the same process, and come too late for us. storage.ErrDataDirRefused: in use.
+// LockFolder creates the directory if needed and locks it. Dragonboat's own lock is taken too late and does not exclude the same process. It returns storage.ErrDataDirRefused if the directory is in use.
 func LockFolder(dir string) (io.Closer, error) {
 	if err := os.MkdirAll(dir, 0o750); err != nil {
-		return nil, fmt.Errorf("make the raft folder: %w", err)
+		return nil, fmt.Errorf("create the Raft directory: %w", err)
 	}
 	f, err := os.OpenFile(filepath.Join(dir, lockFile), os.O_RDWR|os.O_CREATE, 0o644)
 	if err != nil {
-		return nil, fmt.Errorf("lock the raft folder: %w", err)
+		return nil, fmt.Errorf("lock the Raft directory: %w", err)
 	}
 	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
 		_ = f.Close()
 		if errors.Is(err, unix.EWOULDBLOCK) {
 			return nil, fmt.Errorf("%s is in use by another process: %w", dir, storage.ErrDataDirRefused)
 		}
-		return nil, fmt.Errorf("lock the raft folder: %w", err)
+		return nil, fmt.Errorf("lock the Raft directory: %w", err)
 	}
 	return f, nil
 }
 
-// claimFolder writes whose folder this is. Afterwards the folder's name is durable too.
+// claimFolder durably records the directory's owner and syncs its parent.
 func claimFolder(dir string, id Identity) error {
 	if err := syncDir(filepath.Dir(filepath.Clean(dir))); err != nil {
-		return fmt.Errorf("claim the raft folder: %w", err)
+		return fmt.Errorf("claim the Raft directory: %w", err)
 	}
 	return replaceFile(filepath.Join(dir, IdentityFile), []byte(id.line()))
 }
 
-// readLevel returns the highest level met in the folder, 0 if none is recorded.
+// readLevel returns the recorded feature level, or 0.
 func readLevel(dir string) (storage.Level, error) {
 	b, err := os.ReadFile(filepath.Join(dir, LevelFile))
 	if errors.Is(err, fs.ErrNotExist) {
 		return 0, nil
 	}
 	if err != nil {
-		return 0, fmt.Errorf("read the level of the raft folder: %w", err)
+		return 0, fmt.Errorf("read the level of the Raft directory: %w", err)
 	}
 	text, ok := strings.CutPrefix(strings.TrimSuffix(string(b), "\n"), "level ")
 	n, err := strconv.ParseUint(text, 10, 32)
@@ -109,7 +112,7 @@ func readLevel(dir string) (storage.Level, error) {
 	return storage.Level(n), nil
 }
 
-// WriteLevel records a level durably, unless it or a higher one is.
+// WriteLevel durably records a feature level. It never lowers it.
 func WriteLevel(dir string, level storage.Level) error {
 	have, err := readLevel(dir)
 	if err != nil || have >= level {
@@ -118,13 +121,12 @@ func WriteLevel(dir string, level storage.Level) error {
 	return replaceFile(filepath.Join(dir, LevelFile), fmt.Appendf(nil, "level %d\n", level))
 }
 
-// openGeneration returns the generation of the folder's replicas, and raises it where id asks for a higher one. joined: they came into
-// their groups by joining; no group was founded here. joining: not all of them have yet, so that one that is missing may be made.
+// openGeneration returns the replica generation, first raising it if id has a higher one. joined means that the replicas joined existing groups. joining means that this is incomplete, so missing replicas may be created.
 func openGeneration(dir string, id Identity) (generation uint32, joined, joining bool, err error) {
 	path := filepath.Join(dir, JoinedFile)
 	b, err := os.ReadFile(path)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return 0, false, false, fmt.Errorf("read the generation of the raft folder: %w", err)
+		return 0, false, false, fmt.Errorf("read the generation of the Raft directory: %w", err)
 	}
 	if err == nil {
 		text, joining := strings.CutSuffix(strings.TrimSuffix(string(b), "\n"), " joining")
@@ -142,20 +144,19 @@ func openGeneration(dir string, id Identity) (generation uint32, joined, joining
 	if id.Generation > root.MaxGeneration {
 		return 0, false, false, fmt.Errorf("generation %d: %w", id.Generation, storage.ErrInvalid)
 	}
-	// On disk before the first replica of the generation: a later start knows that what is missing was never there.
+	// Persist this first, so that a restart knows that missing replicas never existed.
 	if err := replaceFile(path, fmt.Appendf(nil, "generation %d joining\n", id.Generation)); err != nil {
 		return 0, false, false, err
 	}
 	return id.Generation, true, true, nil
 }
 
-// completeGeneration records that all replicas are there. It is on disk before any of them may vote, so one that is missing
-// afterwards is never made anew: it might forget a vote.
+// completeGeneration records that all replicas exist. It must precede their first vote: recreating a replica after that could lose the vote.
 func completeGeneration(dir string, generation uint32) error {
 	return replaceFile(filepath.Join(dir, JoinedFile), fmt.Appendf(nil, "generation %d\n", generation))
 }
 
-// replaceFile writes a file whole or not at all, and durably.
+// replaceFile writes a file atomically and durably.
 func replaceFile(path string, data []byte) (err error) {
 	tmp := path + ".tmp"
 	f, err := os.OpenFile(tmp, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o644)
@@ -181,7 +182,7 @@ func replaceFile(path string, data []byte) (err error) {
 	return nil
 }
 
-// syncDir makes the names in a folder durable.
+// syncDir fsyncs a directory.
 func syncDir(dir string) error {
 	d, err := os.Open(dir)
 	if err != nil {
@@ -194,21 +195,15 @@ func syncDir(dir string) error {
 	return err
 }
 
-// adoptHostname makes a folder of another host name ours. The library keeps its data in a subdirectory named after the host and
-// refuses a folder that was opened under another name; but a folder belongs to a broker id, and containers change their names. So
-// the subdirectory is renamed, and the name is taken out of the library's record, which then does not look for it. Either step may
-// be cut off by a crash and is done by the next start. The caller holds the folder's lock.
-//
-// The library's subdirectory is known by what it holds: a folder that is named by the cluster's number. Others, such as lost+found, are not ours:
-// they stay as they are, and where one has the name that the library is going to use, the start is refused.
+// adoptHostname migrates a directory that was written under another hostname, as is common in containers. It renames dragonboat's per-host subdirectory and removes the hostname from its status file. Both steps resume after a crash. The subdirectory is recognized by its deployment ID; unrelated ones are left alone, and are an error if they have the required name. The caller must hold the directory lock.
 func adoptHostname(dir string, id Identity) error {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
-		return fmt.Errorf("adopt the raft folder: %w", err)
+		return fmt.Errorf("adopt the Raft directory: %w", err)
 	}
 	hostname, err := os.Hostname()
 	if err != nil {
-		return fmt.Errorf("adopt the raft folder: %w", err)
+		return fmt.Errorf("adopt the Raft directory: %w", err)
 	}
 	var old []string
 	taken := false
@@ -218,10 +213,10 @@ func adoptHostname(dir string, id Identity) error {
 		}
 		inside, err := os.ReadDir(filepath.Join(dir, e.Name()))
 		if errors.Is(err, fs.ErrPermission) && e.Name() != hostname {
-			continue // lost+found is root's
+			continue // lost+found is owned by root
 		}
 		if err != nil {
-			return fmt.Errorf("adopt the raft folder: %w", err)
+			return fmt.Errorf("adopt the Raft directory: %w", err)
 		}
 		switch {
 		case slices.ContainsFunc(inside, func(i fs.DirEntry) bool { return i.IsDir() && i.Name() == id.libraryFolder() }):
@@ -232,16 +227,16 @@ func adoptHostname(dir string, id Identity) error {
 	}
 	switch {
 	case taken:
-		return fmt.Errorf("%s holds a folder %q that is not the broker's, under the name that it needs: move that folder, or name another one in raft_dir: %w", dir, hostname,
+		return fmt.Errorf("%s contains an unrelated directory %q whose name the broker needs: move it, or change raft_dir: %w", dir, hostname,
 			storage.ErrDataDirRefused)
 	case len(old) > 1:
-		return fmt.Errorf("%s holds the directories %v where one belongs: %w", dir, old, storage.ErrDataDirRefused)
+		return fmt.Errorf("%s contains multiple host directories %v: %w", dir, old, storage.ErrDataDirRefused)
 	case len(old) == 1 && old[0] != hostname:
 		if err := os.Rename(filepath.Join(dir, old[0]), filepath.Join(dir, hostname)); err != nil {
-			return fmt.Errorf("adopt the raft folder: %w", err)
+			return fmt.Errorf("adopt the Raft directory: %w", err)
 		}
 		if err := syncDir(dir); err != nil {
-			return fmt.Errorf("adopt the raft folder: %w", err)
+			return fmt.Errorf("adopt the Raft directory: %w", err)
 		}
 	}
 	return dropHostname(filepath.Join(dir, statusFile))
@@ -260,27 +255,26 @@ func removeTruncatedHostID(dir string) error {
 	return os.Remove(path)
 }
 
-// deployment is the cluster's number in the library.
+// deployment returns the cluster's dragonboat deployment ID.
 func (id Identity) deployment() uint64 { return max(1, binary.LittleEndian.Uint64(id.Cluster[:8])) }
 
-// libraryFolder is how the library names its folder for the cluster.
+// libraryFolder returns the name of dragonboat's directory for the cluster.
 func (id Identity) libraryFolder() string { return fmt.Sprintf("%020d", id.deployment()) }
 
-// dropHostname takes the host name out of the library's record: eight bytes of an MD5 sum, then a protobuf message.
+// dropHostname removes the hostname from the status file, which holds eight bytes of an MD5 sum and a protobuf message.
 func dropHostname(path string) error {
 	b, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
 	if err != nil {
-		return fmt.Errorf("adopt the raft folder: %w", err)
+		return fmt.Errorf("adopt the Raft directory: %w", err)
 	}
 	var status raftpb.RaftDataStatus
 	if len(b) < sumBytes || !bytes.Equal(b[:sumBytes], statusSum(b[sumBytes:])) || status.Unmarshal(b[sumBytes:]) != nil {
-		// The library writes it in place, so a kill of the first start leaves it cut off. It only repeats what the folder was opened with: without it the library
-		// writes it again.
+		// A crash during the first start can truncate the file. Dragonboat recreates it if it is missing.
 		if err := os.Remove(path); err != nil {
-			return fmt.Errorf("adopt the raft folder: %w", err)
+			return fmt.Errorf("adopt the Raft directory: %w", err)
 		}
 		return syncDir(filepath.Dir(path))
 	}
@@ -290,7 +284,7 @@ func dropHostname(path string) error {
 	status.Hostname = ""
 	msg, err := status.Marshal()
 	if err != nil {
-		return fmt.Errorf("adopt the raft folder: %w", err)
+		return fmt.Errorf("adopt the Raft directory: %w", err)
 	}
 	return replaceFile(path, append(statusSum(msg), msg...))
 }

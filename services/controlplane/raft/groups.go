@@ -2,13 +2,13 @@ package raft
 
 import "strconv"
 
-// Raft group numbers. They stand in folders and never change.
+// Raft group IDs. They are stored on disk and must not change.
 const (
 	RootShard  uint64 = 1
 	VnodeShard uint64 = 16 // + vnode
 )
 
-// GroupName is what people know a group by, in the log as in the cluster's status: "root", or the number of its vnode.
+// GroupName returns a group's display name: "root" or its vnode number.
 func GroupName(shard uint64) string {
 	if shard < VnodeShard {
 		return "root"

@@ -22,21 +22,20 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// A read waits this long for its group before it is tried again; a proposal, whose retry costs a log entry, a little longer, and
-// longer each time: what is sent to a leader that died, or to which the library has no connection yet, is lost without a word.
+// Attempt timeouts. Requests to a dead or unconnected leader are dropped silently, so they must be retried. Proposals wait longer each time, because a retry costs a log entry.
 const (
 	ReadAttempt    = 300 * time.Millisecond
 	proposeAttempt = 400 * time.Millisecond // the first
 	MemberAttempt  = 2 * time.Second
 )
 
-// Host is the Raft library with one folder and one listener.
+// Host runs this broker's Raft replicas with one directory and one listener.
 type Host struct {
 	cfg      Config
 	id       Identity
 	owner    func(replica uint64) (storage.BrokerID, bool)
-	Address  string // under which others reach it
-	Hostname string // the library keeps its files in a folder of this name
+	Address  string // advertised address
+	Hostname string // name of dragonboat's subdirectory
 
 	Numbers *numbers
 
@@ -47,7 +46,7 @@ type Host struct {
 	lock    io.Closer
 }
 
-// Events are what the library tells us. They are called on the library's own goroutines and must not block.
+// Events are callbacks that run on dragonboat's goroutines. They must not block.
 type Events struct {
 	Leader   func(shard, replica uint64)
 	Members  func(shard uint64)
@@ -56,7 +55,7 @@ type Events struct {
 	Owner    func(replica uint64) (storage.BrokerID, bool)
 }
 
-// Open takes the folder, opens it and listens. storage.ErrDataDirRefused: in use, or of another broker or cluster.
+// Open locks and opens the directory and starts listening. It returns storage.ErrDataDirRefused if the directory is in use or has another owner.
 func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h *Host, err error) {
 	lock, err := LockFolder(cfg.Dir)
 	if err != nil {
@@ -68,14 +67,14 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 		}
 	}()
 	h = &Host{cfg: cfg, id: id, owner: ev.Owner, lock: lock}
-	// Once more under the lock: another process may have claimed it since the first look.
+	// Check again under the lock, in case another process claimed it.
 	fresh, err := InspectFolder(cfg.Dir, id, deps.Level)
 	if err != nil {
 		return nil, err
 	}
 	folder, err := vfs.NewOS(cfg.Dir)
 	if err != nil {
-		return nil, fmt.Errorf("open the raft folder: %w", err)
+		return nil, fmt.Errorf("open the Raft directory: %w", err)
 	}
 	defer func() {
 		if err != nil {
@@ -84,7 +83,7 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 	}()
 	space, err := diskreserve.Open(cfg.Dir, folder, deps.Logger)
 	if err != nil {
-		return nil, fmt.Errorf("open the raft folder: %w", err)
+		return nil, fmt.Errorf("open the Raft directory: %w", err)
 	}
 	defer func() {
 		if err != nil {
@@ -104,7 +103,7 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 		return nil, fmt.Errorf("open the Raft directory: %w", err)
 	}
 	if h.Hostname, err = os.Hostname(); err != nil {
-		return nil, fmt.Errorf("open the raft folder: %w", err)
+		return nil, fmt.Errorf("open the Raft directory: %w", err)
 	}
 	if h.Numbers, err = openNumbers(cfg.Dir, id); err != nil {
 		return nil, err
@@ -116,7 +115,7 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 	return h, nil
 }
 
-// listen takes the configured address, or a free port of it, and opens the library on it.
+// listen binds the configured address and starts dragonboat.
 func (h *Host) listen(ctx context.Context, deps Deps, ev Events) error {
 	wanted, _, err := net.SplitHostPort(h.cfg.Address)
 	if err != nil {
@@ -130,7 +129,7 @@ func (h *Host) listen(ctx context.Context, deps Deps, ev Events) error {
 	if errors.Is(err, syscall.EADDRINUSE) {
 		return fmt.Errorf("raft address %s is in use: %w", at, err)
 	}
-	if err != nil { // said by itself: the folder has no part in it
+	if err != nil { // not a problem with the directory
 		return fmt.Errorf("listen for raft on %s: %w", at, err)
 	}
 	if h.Address = h.cfg.Advertise; h.Address == "" {
@@ -143,21 +142,21 @@ func (h *Host) listen(ctx context.Context, deps Deps, ev Events) error {
 	return nil
 }
 
-// newNodeHost turns the library's panic over a damaged folder, which it sometimes swallows and returns nothing at all, into an error.
+// newNodeHost converts dragonboat's panic or nil result for a corrupt directory into an error.
 func newNodeHost(c config.NodeHostConfig) (nh *dragonboat.NodeHost, err error) {
 	defer func() {
 		if r := recover(); r != nil {
-			err = fmt.Errorf("the raft folder is damaged (%v): %w", r, storage.ErrDataDirRefused)
+			err = fmt.Errorf("the Raft directory is damaged (%v): %w", r, storage.ErrDataDirRefused)
 		}
 	}()
 	nh, err = dragonboat.NewNodeHost(c)
 	if nh == nil && err == nil {
-		err = fmt.Errorf("the raft folder is damaged: %w", storage.ErrDataDirRefused)
+		err = fmt.Errorf("the Raft directory is damaged: %w", storage.ErrDataDirRefused)
 	}
 	return nh, err
 }
 
-// hostError says in our words what the library refused. Its errors of this kind are not exported, so their texts are compared.
+// hostError translates dragonboat's errors. They are not exported, so it matches their text.
 func hostError(err error, dir string) error {
 	text := err.Error()
 	switch {
@@ -166,13 +165,13 @@ func hostError(err error, dir string) error {
 	case strings.Contains(text, "NodeHostID"), strings.Contains(text, "deployment"):
 		return fmt.Errorf("%s belongs to another broker or cluster (%s): %w", dir, text, storage.ErrDataDirRefused)
 	}
-	return fmt.Errorf("open the raft folder %s: %w: %w", dir, storage.ErrDataDirRefused, err)
+	return fmt.Errorf("open the Raft directory %s: %w: %w", dir, storage.ErrDataDirRefused, err)
 }
 
 func (h *Host) nodeHostConfig(port *rafttransport.Port, deps Deps, ev Events) config.NodeHostConfig {
 	tick, _ := Ticks(h.cfg.ElectionTimeout)
 	return config.NodeHostConfig{
-		// Messages of another cluster are dropped, and a folder of another cluster is refused.
+		// Rejects messages and directories of other clusters.
 		DeploymentID:   h.id.deployment(),
 		NodeHostID:     nodeHostID(h.id.Broker),
 		NodeHostDir:    h.cfg.Dir,
@@ -180,7 +179,7 @@ func (h *Host) nodeHostConfig(port *rafttransport.Port, deps Deps, ev Events) co
 		RaftAddress:    h.Address,
 		Expert: config.ExpertConfig{
 			TransportFactory: port,
-			// One shard of each: all groups share one fsync. Hashed into the folder; can't change later.
+			// One shard, so that all groups share an fsync. This is part of the on-disk format.
 			Engine: config.EngineConfig{ExecShards: 1, CommitShards: 1, ApplyShards: 4, SnapshotShards: 2, CloseShards: 2},
 			LogDB:  logDBConfig(),
 			NodeRegistryFactory: &registryFactory{self: h.id.Broker, address: h.Address, others: deps.Addresses, owner: ev.Owner,
@@ -203,8 +202,7 @@ func logDBConfig() config.LogDBConfig {
 	return c
 }
 
-// Ticks is the library's clock: how long a tick is, and how many make an election timeout. The library refuses a call whose time is shorter than a tick, so
-// one is never longer than the shortest attempt.
+// Ticks returns the tick length and the ticks per election timeout. Dragonboat rejects timeouts below one tick, so a tick never exceeds the shortest attempt.
 func Ticks(election time.Duration) (tick time.Duration, n uint64) {
 	const least = 10
 	tick = max(10*time.Millisecond, election/least)
@@ -224,20 +222,17 @@ func (h *Host) shardConfig(shard uint64, alone, nonVoting bool) config.Config {
 		SnapshotEntries:     uint64(h.cfg.SnapshotEntries),
 		CompactionOverhead:  uint64(h.cfg.SnapshotEntries)/20 + 1,
 		MaxInMemLogSize:     64 << 20,
-		OrderedConfigChange: true, // each change of members is a compare-and-set on the one before
+		OrderedConfigChange: true, // makes membership changes compare-and-set
 		IsNonVoting:         nonVoting,
 	}
 	if alone {
-		// Nobody else could be the leader, so nobody need be waited for. Not recorded: a grown group gets the full timeout at its
-		// next start.
+		// A sole voter can elect itself immediately. If the group grows, it gets the full timeout at the next start.
 		c.ElectionRTT, c.HeartbeatRTT = 5, 1
 	}
 	return c
 }
 
-// Start starts this broker's replica of a group. A replica that this folder has never held is made from nothing only if mayFound,
-// and by joining only while it is not complete; else storage.ErrDataDirRefused: it once had a vote and state, and an empty one would
-// forget both.
+// Start starts the local replica of a group. A missing replica is created only if mayFound is set or it is still joining. Otherwise Start returns storage.ErrDataDirRefused, because an empty replica would forget its vote and state.
 func (h *Host) Start(shard uint64, mayFound, alone bool, machine sm.CreateConcurrentStateMachineFunc) error {
 	var members map[uint64]dragonboat.Target
 	replica := h.Numbers.Replica(shard).ID()
@@ -253,8 +248,7 @@ func (h *Host) Start(shard uint64, mayFound, alone bool, machine sm.CreateConcur
 			return fmt.Errorf("%s has lost this broker's replica: %w", h.cfg.Dir, storage.ErrDataDirRefused)
 		}
 	}
-	// A replica that joined is told on each start that it does not vote; its own log then says whether it was promoted since. One
-	// that founded its group must not be told so.
+	// A replica that joined always starts as a non-voter, and learns of its promotion from its log. An initial member must not.
 	err := h.nh.StartConcurrentReplica(members, join, machine, h.shardConfig(shard, alone && !joined, joined))
 	if err != nil && !errors.Is(err, dragonboat.ErrShardAlreadyExist) {
 		return fmt.Errorf("start raft replica: %w", err)
@@ -262,7 +256,7 @@ func (h *Host) Start(shard uint64, mayFound, alone bool, machine sm.CreateConcur
 	return nil
 }
 
-// Restart ends a replica that is the only voter of its group, and starts it again on what it has.
+// Restart restarts a replica that is the only voter of its group.
 func (h *Host) Restart(ctx context.Context, shard uint64, machine sm.CreateConcurrentStateMachineFunc) error {
 	if err := h.nh.StopReplica(shard, h.Numbers.Replica(shard).ID()); err != nil && !errors.Is(err, dragonboat.ErrShardNotFound) {
 		return fmt.Errorf("stop raft replica: %w", err)
@@ -273,7 +267,7 @@ func (h *Host) Restart(ctx context.Context, shard uint64, machine sm.CreateConcu
 		switch {
 		case err == nil:
 			return nil
-		case !errors.Is(err, dragonboat.ErrShardAlreadyExist) || !Pause(ctx, err): // it has not ended yet
+		case !errors.Is(err, dragonboat.ErrShardAlreadyExist) || !Pause(ctx, err): // still stopping
 			return fmt.Errorf("start raft replica again: %w", err)
 		}
 	}
@@ -285,8 +279,7 @@ func (h *Host) Running(shard uint64) bool {
 	return !errors.Is(err, dragonboat.ErrShardNotFound)
 }
 
-// Leave ends a replica that was taken out of its group, drops what it held, and returns when another one of the group may start: the library ends the
-// process if it meets two of one group.
+// Leave stops a removed replica and deletes its data. It waits until a new one can start, because dragonboat crashes on two replicas of one group.
 func (h *Host) Leave(ctx context.Context, shard uint64, old voters.Replica) error {
 	if err := h.nh.StopReplica(shard, old.ID()); err != nil && !errors.Is(err, dragonboat.ErrShardNotFound) {
 		return fmt.Errorf("stop raft replica: %w", err)
@@ -302,7 +295,7 @@ func (h *Host) Leave(ctx context.Context, shard uint64, old voters.Replica) erro
 	}
 }
 
-// DropOld drops what replicas have left that this broker does not run any more: they were taken out of their groups.
+// DropOld deletes the data of replicas that were removed from their groups.
 func (h *Host) DropOld() error {
 	for _, n := range h.nh.GetNodeHostInfo(dragonboat.NodeHostInfoOption{}).LogInfo {
 		_, joining := h.Numbers.Came(n.ShardID)
@@ -310,14 +303,14 @@ func (h *Host) DropOld() error {
 		if !own || joining || r.Number >= h.Numbers.Number(n.ShardID) {
 			continue
 		}
-		if err := h.nh.RemoveData(n.ShardID, n.ReplicaID); err != nil && !errors.Is(err, dragonboat.ErrShardNotStopped) { // then next time
-			return fmt.Errorf("drop a raft replica that was taken out: %w", err)
+		if err := h.nh.RemoveData(n.ShardID, n.ReplicaID); err != nil && !errors.Is(err, dragonboat.ErrShardNotStopped) { // retried on the next call
+			return fmt.Errorf("delete a removed Raft replica: %w", err)
 		}
 	}
 	return nil
 }
 
-// ChangeMembers makes one change of a group's members if none was made since the one numbered version.
+// ChangeMembers applies a membership change if the membership is still at version.
 func (h *Host) ChangeMembers(ctx context.Context, shard, version uint64, ch voters.Change) error {
 	ctx, cancel := context.WithTimeout(ctx, MemberAttempt)
 	defer cancel()
@@ -335,7 +328,7 @@ func (h *Host) ChangeMembers(ctx context.Context, shard, version uint64, ch vote
 	return nil
 }
 
-// Close ends the library. Where that waits for space on a full disk it is left to the end of the process, which keeps the folder until then.
+// Close stops dragonboat. If that blocks on a full disk, it returns anyway, and the directory stays locked until the process exits.
 func (h *Host) Close() {
 	closed := make(chan struct{})
 	go func() {
@@ -346,8 +339,8 @@ func (h *Host) Close() {
 	select {
 	case <-closed:
 		h.Room.Close()
-		_ = h.folder.Close() // nothing is written through it any more
-		_ = h.lock.Close()   // last: now another process may take the folder
+		_ = h.folder.Close() // no writers remain
+		_ = h.lock.Close()   // must be last
 	case <-h.Room.Stuck():
 	}
 }
@@ -357,14 +350,13 @@ func (h *Host) Bounded(ctx context.Context) (context.Context, context.CancelFunc
 	return context.WithTimeout(ctx, h.cfg.CommandTimeout)
 }
 
-// Propose proposes cmd until it is answered or ctx ends. The command must be safe to apply twice. storage.ErrUnavailable: it was
-// certainly not taken; storage.ErrOutcomeUnknown: it may be applied, now or later.
+// Propose retries cmd, which must be idempotent, until it is applied or ctx ends. storage.ErrUnavailable means that it was not accepted; storage.ErrOutcomeUnknown means that it may still be applied.
 func (h *Host) Propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, error) {
 	ctx, cancel := h.Bounded(ctx)
 	defer cancel()
 	session := h.nh.GetNoOPSession(shard)
 	taken := false
-	for wait := proposeAttempt; ; wait = wait * 3 / 2 { // without an end: a large command on a busy machine takes seconds, and each attempt makes that longer
+	for wait := proposeAttempt; ; wait = wait * 3 / 2 { // uncapped, because a large command can take seconds and each retry adds load
 		attempt, stop := context.WithTimeout(ctx, wait)
 		res, err := h.nh.SyncPropose(attempt, session, cmd)
 		stop()
@@ -386,34 +378,34 @@ func (h *Host) Propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, e
 	}
 }
 
-// certainlyNotTaken reports whether the library refused a request before it queued it.
+// certainlyNotTaken reports whether dragonboat rejected a request before queuing it.
 func certainlyNotTaken(err error) bool {
 	return errors.Is(err, dragonboat.ErrSystemBusy) || errors.Is(err, dragonboat.ErrShardNotReady) ||
 		errors.Is(err, dragonboat.ErrShardNotInitialized) || errors.Is(err, dragonboat.ErrShardNotFound) ||
 		errors.Is(err, dragonboat.ErrTimeoutTooSmall) || errors.Is(err, dragonboat.ErrInvalidDeadline)
 }
 
-// unanswered reports whether an attempt ran out of time, or had none left to begin with: what the library says of that is no reason.
+// unanswered reports whether an attempt failed only for lack of time.
 func unanswered(err error) bool {
 	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, dragonboat.ErrTimeout) ||
 		errors.Is(err, dragonboat.ErrTimeoutTooSmall) || errors.Is(err, dragonboat.ErrInvalidDeadline)
 }
 
-// fate words the failure of a command.
+// fate builds the error for a failed request.
 func fate(ctx context.Context, err error, taken bool) error {
 	kind := storage.ErrUnavailable
 	if taken {
 		kind = storage.ErrOutcomeUnknown
 	}
 	if cerr := ctx.Err(); cerr != nil && unanswered(err) {
-		return fmt.Errorf("%w: no quorum of the metadata's voters has answered: %w", kind, cerr)
+		return fmt.Errorf("%w: no metadata quorum responded: %w", kind, cerr)
 	} else if cerr != nil && !errors.Is(err, cerr) {
 		return fmt.Errorf("%w: %w (%w)", kind, err, cerr)
 	}
 	return fmt.Errorf("%w: %w", kind, err)
 }
 
-// Pause waits a moment before the next attempt where the last one failed at once. False: ctx has ended.
+// Pause delays the next attempt after an immediate failure. It returns false if ctx has ended.
 func Pause(ctx context.Context, err error) bool {
 	wait := time.Duration(0)
 	if !errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, dragonboat.ErrTimeout) {
@@ -429,7 +421,7 @@ func Pause(ctx context.Context, err error) bool {
 	}
 }
 
-// Read runs a linearizable read until it is answered or ctx ends. storage.ErrUnavailable: no quorum answered.
+// Read retries a linearizable read until it succeeds or ctx ends. It returns storage.ErrUnavailable without a quorum.
 func (h *Host) Read(ctx context.Context, shard uint64) (any, error) {
 	ctx, cancel := h.Bounded(ctx)
 	defer cancel()
@@ -444,7 +436,7 @@ func (h *Host) Read(ctx context.Context, shard uint64) (any, error) {
 			return nil, storage.ErrClosed
 		}
 		if errors.Is(err, storage.ErrNewerFormat) || errors.Is(err, storage.ErrClosed) || errors.Is(err, storage.ErrCorrupt) {
-			return nil, err // the machine under the replica has stopped
+			return nil, err // the state machine has stopped
 		}
 		if !Pause(ctx, err) {
 			return nil, fate(ctx, err, false)

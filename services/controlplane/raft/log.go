@@ -11,14 +11,14 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Committed is what the log of a replica holds, up to what it knows to be committed.
+// Committed summarizes the committed part of a replica's log.
 type Committed struct {
 	Voters  []voters.Replica
 	Version uint64 // index of the last change of members
 	Command uint64 // index of the last command; 0: they are all in a snapshot
 }
 
-// Committed reads the log of this broker's replica of a group. It asks nobody.
+// Committed reads the local replica's log without contacting peers.
 func (h *Host) Committed(shard uint64) (out Committed, err error) {
 	log, err := h.nh.GetLogReader(shard)
 	if err != nil {
@@ -63,7 +63,7 @@ func (h *Host) Committed(shard uint64) (out Committed, err error) {
 	return out, nil
 }
 
-// LogEnd is the last entry of a replica's log, and its term.
+// LogEnd returns the index and term of a replica's last log entry.
 func (h *Host) LogEnd(shard uint64) (term, entry uint64, err error) {
 	log, err := h.nh.GetLogReader(shard)
 	if err != nil {
@@ -74,5 +74,5 @@ func (h *Host) LogEnd(shard uint64) (term, entry uint64, err error) {
 	return term, entry, err
 }
 
-// logChunk is how much of a log is read at once.
+// logChunk is the size of one log read.
 const logChunk = 4 << 20

@@ -9,7 +9,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Membership is who is in a group, by a linearizable read.
+// Membership reads a group's members linearizably.
 func (h *Host) Membership(ctx context.Context, shard uint64) (voters.Members, error) {
 	ctx, cancel := context.WithTimeout(ctx, ReadAttempt)
 	defer cancel()
@@ -20,8 +20,7 @@ func (h *Host) Membership(ctx context.Context, shard uint64) (voters.Members, er
 	return voters.Members{Version: m.ConfigChangeID, Voters: h.replicasOf(m.Nodes), Followers: h.replicasOf(m.NonVotings), Out: m.Removed}, nil
 }
 
-// replicasOf reads members as they are recorded: id and name of the broker. One that was recovered from a follower's state is recorded with an address in the
-// place of its name.
+// replicasOf parses a membership map of replica IDs to broker names. After a recovery from a follower, an entry may hold an address instead.
 func (h *Host) replicasOf(recorded map[uint64]string) (out []voters.Replica) {
 	for _, id := range slices.Sorted(maps.Keys(recorded)) {
 		b, named := brokerOf(recorded[id])
@@ -34,7 +33,7 @@ func (h *Host) replicasOf(recorded map[uint64]string) (out []voters.Replica) {
 	return out
 }
 
-// brokerOf is whose replica a Raft id is.
+// brokerOf returns the broker that owns a replica ID.
 func (h *Host) brokerOf(replica uint64) (storage.BrokerID, bool) {
 	if _, own := voters.Of(h.id.Broker, replica); own || h.owner == nil {
 		return h.id.Broker, own
@@ -42,7 +41,7 @@ func (h *Host) brokerOf(replica uint64) (storage.BrokerID, bool) {
 	return h.owner(replica)
 }
 
-// Leader is the replica that leads a group, as far as this broker knows.
+// Leader returns the last known leader of a group.
 func (h *Host) Leader(shard uint64) (replica uint64, known bool) {
 	replica, _, known, err := h.nh.GetLeaderID(shard)
 	return replica, known && err == nil

@@ -16,23 +16,22 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// numbers is under which number this broker takes part in each group. The folder holds it: first one generation for all groups, as the first release
-// wrote it, then a file with the groups that have gone on since. Reading is safe for concurrent use; one goroutine at a time may write.
+// numbers stores this broker's replica number for each group: a common generation, which is the first release's format, plus per-group overrides. It allows concurrent readers and one writer.
 type numbers struct {
 	dir    string
 	broker storage.BrokerID
 
 	generation uint32
-	joined     bool        // into groups that others founded
-	joining    atomic.Bool // not all replicas of the generation are complete: one that is missing may be made by joining
+	joined     bool        // the replicas joined existing groups
+	joining    atomic.Bool // missing replicas may still be created
 
 	own atomic.Pointer[map[uint64]Numbered]
 }
 
-// Numbered is a replica that came after the generation.
+// Numbered is a per-group override of the generation.
 type Numbered struct {
 	Number  uint32
-	Joining bool // it has not caught up yet, so it never had a vote: where it is missing it may be made
+	Joining bool // it has never voted, so it may be recreated
 }
 
 func openNumbers(dir string, id Identity) (*numbers, error) {
@@ -72,7 +71,7 @@ func readNumbers(path string) (map[uint64]Numbered, error) {
 	return own, nil
 }
 
-// Number is the present one in a group.
+// Number returns the current replica number in a group.
 func (n *numbers) Number(shard uint64) uint32 {
 	if own, ok := (*n.own.Load())[shard]; ok {
 		return own.Number
@@ -84,7 +83,7 @@ func (n *numbers) Replica(shard uint64) voters.Replica {
 	return voters.Replica{Broker: n.broker, Number: n.Number(shard)}
 }
 
-// Came reports how the replica of a group comes into being: by joining a group that others founded, and whether it may still be made.
+// Came reports whether the replica joined an existing group, and whether it may still be created.
 func (n *numbers) Came(shard uint64) (joined, joining bool) {
 	if own, ok := (*n.own.Load())[shard]; ok {
 		return true, own.Joining
@@ -92,8 +91,7 @@ func (n *numbers) Came(shard uint64) (joined, joining bool) {
 	return n.joined, n.joining.Load()
 }
 
-// Put records numbers durably. Before a replica is started, so that a later start knows whether one that is missing ever was; and before it may vote,
-// so that it is never made anew afterwards: it might forget a vote.
+// Put persists replica numbers. Call it before starting a replica, and again before the replica may vote, after which it must never be recreated.
 func (n *numbers) Put(changed map[uint64]Numbered) error {
 	own := maps.Clone(*n.own.Load())
 	maps.Copy(own, changed)
@@ -112,7 +110,7 @@ func (n *numbers) Put(changed map[uint64]Numbered) error {
 	return nil
 }
 
-// Complete records that all replicas of the generation are there.
+// Complete records that all replicas of the generation exist.
 func (n *numbers) Complete() error {
 	if !n.joining.Load() {
 		return nil
@@ -124,7 +122,7 @@ func (n *numbers) Complete() error {
 	return nil
 }
 
-// Later is this broker's number in a group that has gone on since the generation.
+// Later returns the group's override of the generation, if any.
 func (n *numbers) Later(shard uint64) (Numbered, bool) {
 	own, ok := (*n.own.Load())[shard]
 	return own, ok

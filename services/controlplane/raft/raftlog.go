@@ -17,8 +17,7 @@ import (
 	"github.com/lni/dragonboat/v4/logger"
 )
 
-// The Raft library has one log for the whole process and panics when it is set a second time, so this is process-wide state by
-// necessity: set once, and pointed at the logger of whoever opened a control plane last.
+// Dragonboat's logger is global and can be set only once. It forwards to the logger of the most recently opened Host.
 var (
 	raftLogOnce sync.Once
 	raftLog     atomic.Pointer[slog.Logger]
@@ -32,13 +31,12 @@ func routeRaftLog(l *slog.Logger) {
 	})
 }
 
-// raftLines limits lines of one form to one in repeatAfter, whatever package they are of: a peer with another disk makes one of each message that it gets, some
-// hundred a second. There are as many forms as the library has format strings.
+// raftLines allows each format string once per repeatAfter. A peer with a replaced disk can otherwise cause hundreds of lines per second.
 var raftLines limiter
 
 const repeatAfter = 30 * time.Second
 
-// meetingTime is how long after a start peers that do not answer yet are nothing to tell: brokers that found a cluster start one after the other.
+// meetingTime is how long after startup unreachable peers are expected, since brokers start at different times.
 const meetingTime = 10 * time.Second
 
 // raftSince is when a control plane was opened last, in Unix nanoseconds.
@@ -62,17 +60,16 @@ func (l *limiter) due(form string, now time.Time) bool {
 	return true
 }
 
-// raftLogger is the log of one package of the library. Of warnings and worse the first of each form passes, the others are told at Debug; errors of the disk
-// and what the library panics with always pass.
+// raftLogger is the logger of one dragonboat package. Repeated warnings and errors are demoted to Debug, except for disk errors and panics.
 type raftLogger string
 
 func (l raftLogger) write(level slog.Level, format string, args []any) {
 	now := time.Now()
 	switch {
-	case slices.ContainsFunc(args, ofDisk): // needs a person, each time
+	case slices.ContainsFunc(args, ofDisk): // always needs an operator
 	case l == "transport" && now.Sub(time.Unix(0, raftSince.Load())) < meetingTime, level == slog.LevelWarn && l.chatty(format), !raftLines.due(format, now):
 		level = slog.LevelDebug
-	case l == "transport": // a peer that restarts makes a line of each attempt to reach it, none of which needs a person by itself
+	case l == "transport": // every failed dial to a restarting peer is logged
 		level = slog.LevelWarn
 	}
 	l.log(level, format, args)
@@ -86,7 +83,7 @@ func (l raftLogger) log(level slog.Level, format string, args []any) {
 	out.Log(context.Background(), level, fmt.Sprintf(format, args...), "raft_package", string(l))
 }
 
-// ofDisk reports whether an argument of a line is an error of files, and not of the network.
+// ofDisk reports whether a log argument is a file system error.
 func ofDisk(arg any) bool {
 	err, ok := arg.(error)
 	if !ok || errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrExist) { // a snapshot that is sent may be removed meanwhile
@@ -99,30 +96,28 @@ func ofDisk(arg any) bool {
 	})
 }
 
-// chatty reports whether a warning is none to a person. Package config warns of our deliberate choices (no TLS on a loopback
-// listener, a short election of a group of one), package raft of every step of every election, and others of every tick that a
-// busy machine delivers late and of a snapshot that is due while one is written.
+// chatty reports whether a warning is routine: deliberate configuration, election progress, a late tick, or an overlapping snapshot request.
 func (l raftLogger) chatty(format string) bool {
 	return l == "config" || l == "raft" || strings.Contains(format, "LocalTick") || strings.Contains(format, "ignored new snapshot req")
 }
 
-// SetLevel does nothing: our logger's level counts.
+// SetLevel does nothing, because the slog level applies.
 func (l raftLogger) SetLevel(logger.LogLevel) {}
 
 // Debugf drops the line.
 func (l raftLogger) Debugf(string, ...any) {}
 
-// Infof drops the line: the library tells its life story at this level.
+// Infof drops the line, because dragonboat is verbose at this level.
 func (l raftLogger) Infof(string, ...any) {}
 
-// Warningf passes the line on at Warn.
+// Warningf logs at Warn.
 func (l raftLogger) Warningf(format string, args ...any) { l.write(slog.LevelWarn, format, args) }
 
-// Errorf passes the line on at Error.
+// Errorf logs at Error.
 func (l raftLogger) Errorf(format string, args ...any) { l.write(slog.LevelError, format, args) }
 
-// Panicf passes the line on at Error and panics, as the library expects: it ends the process on errors of its disk.
+// Panicf logs at Error and panics, as dragonboat expects.
 func (l raftLogger) Panicf(format string, args ...any) {
-	l.log(slog.LevelError, format, args) // always: nothing comes after it
+	l.log(slog.LevelError, format, args) // never rate-limited
 	panic(fmt.Sprintf(format, args...))
 }

@@ -13,13 +13,12 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// nodeHostID is a broker's name in Raft memberships: its id in the form of a UUID, which the library insists on. Members are
-// recorded under it and never under an address.
+// nodeHostID formats a broker ID as the UUID that dragonboat requires. Memberships store it instead of an address.
 func nodeHostID(b storage.BrokerID) string {
 	return fmt.Sprintf("6d616c61-6368-8000-%04x-%012x", uint64(b)>>48, uint64(b)&(1<<48-1))
 }
 
-// brokerOf reads what nodeHostID wrote.
+// brokerOf parses the output of nodeHostID.
 func brokerOf(nhid string) (storage.BrokerID, bool) {
 	var high, low uint64
 	if _, err := fmt.Sscanf(nhid, "6d616c61-6368-8000-%04x-%012x", &high, &low); err != nil {
@@ -33,7 +32,7 @@ type registryFactory struct {
 	self    storage.BrokerID
 	address string
 	others  Addresses
-	// owner is whose replica a Raft id is, by what root has recorded.
+	// owner returns the broker that owns a replica ID, according to the root group.
 	owner func(replica uint64) (storage.BrokerID, bool)
 	// recorded is the address that a broker registered.
 	recorded func(storage.BrokerID) (string, bool)
@@ -44,24 +43,24 @@ func (f *registryFactory) Create(string, uint64, config.TargetValidator) (raftio
 	return &registry{registryFactory: *f, brokers: map[raftio.NodeInfo]storage.BrokerID{}, heard: map[uint64]string{}}, nil
 }
 
-// registry finds where the members of Raft groups listen. A broker's address is asked for each time, so it may change at any time.
+// registry resolves replicas to addresses. It does not cache, so addresses may change at any time.
 type registry struct {
 	registryFactory
 
 	mu      sync.RWMutex
 	brokers map[raftio.NodeInfo]storage.BrokerID // as the groups record their members
-	heard   map[uint64]string                    // replica id -> where it last spoke from
+	heard   map[uint64]string                    // replica ID -> last source address
 }
 
 var _ raftio.INodeRegistry = (*registry)(nil)
 
-// maxHeard bounds the addresses that were heard: one for each broker that may be.
+// maxHeard limits the remembered source addresses to one per possible broker.
 const maxHeard = 2 * root.MaxBrokers
 
 // Close does nothing.
 func (r *registry) Close() error { return nil }
 
-// Add notes which broker holds a replica, or, called by the transport, where one has spoken from.
+// Add records a replica's broker or, when called by the transport, its source address.
 func (r *registry) Add(shard, replica uint64, target string) {
 	b, named := brokerOf(target)
 	r.mu.RLock()
@@ -98,8 +97,7 @@ func (r *registry) RemoveShard(shard uint64) {
 	}
 }
 
-// Resolve returns a replica's address and the key under which its connection is shared. A replica that no group has told of yet, as
-// every one to a broker that joins, is found by its id.
+// Resolve returns a replica's address and connection key. A replica that is not in any known membership yet is resolved by its ID.
 func (r *registry) Resolve(shard, replica uint64) (string, string, error) {
 	r.mu.RLock()
 	b, ok := r.brokers[raftio.GetNodeInfo(shard, replica)]
@@ -111,7 +109,7 @@ func (r *registry) Resolve(shard, replica uint64) (string, string, error) {
 	if !ok && r.owner != nil {
 		b, ok = r.owner(replica)
 	}
-	if !ok { // a broker that joins knows nobody's number yet
+	if !ok { // a joining broker knows no replica numbers yet
 		b = storage.BrokerID(replica)
 		_, ok = r.addressOf(b)
 	}
@@ -131,8 +129,7 @@ func (r *registry) Resolve(shard, replica uint64) (string, string, error) {
 	return "", "", fmt.Errorf("no address of replica %016x of raft group %d is known: %w", replica, shard, storage.ErrUnavailable)
 }
 
-// key is under what the connection to a broker is shared: another one after each return of the broker. What was written to a connection while the broker
-// was cut off is sent again by TCP after pauses that have doubled for as long as that took, and the connection is of no use until then.
+// key returns a connection key that changes whenever the broker comes back online. After a partition, the old connection would stall in TCP retransmission backoff.
 func (r *registry) key(b storage.BrokerID, address string) string {
 	if n := r.others.Returns(b); n > 0 {
 		return address + "#" + strconv.FormatUint(n, 10)

@@ -12,9 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// KeepSnapshot makes a new snapshot of a group if the last one was written while the folder lay elsewhere, or its host had another name. The library records
-// the whole path, sends the snapshot from there, and ends the process if nothing is there. storage.ErrConflict: there can be none before the group has
-// its next entry, which its next leader writes.
+// KeepSnapshot takes a new snapshot if the directory or hostname has changed since the last one. Dragonboat stores absolute snapshot paths and crashes if one is missing. storage.ErrConflict means that the group needs a new entry first, which its next leader will write.
 func (h *Host) KeepSnapshot(ctx context.Context, shard uint64) error {
 	for {
 		if h.SnapshotAt(shard) == "" {
@@ -22,15 +20,15 @@ func (h *Host) KeepSnapshot(ctx context.Context, shard uint64) error {
 		}
 		_, err := h.nh.SyncRequestSnapshot(ctx, shard, dragonboat.SnapshotOption{})
 		if errors.Is(err, dragonboat.ErrRejected) {
-			return fmt.Errorf("group %s: no new snapshot of a moved folder: %w", GroupName(shard), storage.ErrConflict)
+			return fmt.Errorf("group %s: cannot snapshot after the directory moved: %w", GroupName(shard), storage.ErrConflict)
 		}
 		if err != nil && !Pause(ctx, err) {
-			return fmt.Errorf("group %s: no new snapshot of a moved folder: %w: %w", GroupName(shard), storage.ErrUnavailable, err)
+			return fmt.Errorf("group %s: cannot snapshot after the directory moved: %w: %w", GroupName(shard), storage.ErrUnavailable, err)
 		}
 	}
 }
 
-// SnapshotAt is where the last snapshot of a group is recorded, if that is not in this folder; empty if it is, or there is none.
+// SnapshotAt returns the path of a group's last snapshot if it is outside this directory, or "".
 func (h *Host) SnapshotAt(shard uint64) string {
 	log, err := h.nh.GetLogReader(shard)
 	if err != nil {

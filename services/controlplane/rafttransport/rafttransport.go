@@ -1,12 +1,8 @@
-// Package rafttransport carries the messages and snapshots of Raft groups between brokers. It speaks the protocol of the Raft library's own transport, so brokers of
-// older builds are peers like others. Unlike that one it takes what is wrong with a connection, or with the taking of one, as no reason to end: out
-// of descriptors, it waits and tries again. Its certificates are those of the moment.
+// Package rafttransport carries Raft messages and snapshots between brokers. It is wire-compatible with dragonboat's transport, but survives connection and accept errors and picks up rotated certificates.
 //
-// A frame is 2 bytes AE 7D, a header of 18 bytes, big endian, and the payload. Header: kind 2 (100 messages, 200 a piece of a snapshot), length of the
-// payload 8, CRC32 (IEEE) of the header with these 4 bytes zero, CRC32 of the payload 4, which is 0 over TLS. Instead of a frame, who has sent a snapshot
-// says 00 00 and waits for the same as an answer.
+// A frame is the bytes AE 7D, an 18-byte big-endian header, and the payload. The header holds the kind (2 bytes: 100 for messages, 200 for a snapshot chunk), the payload length (8), the IEEE CRC32 of the header with this field zeroed (4), and the CRC32 of the payload (4, zero over TLS). After a snapshot, the sender writes the close marker 00 00 and waits for it to be echoed.
 //
-// A Port is opened once and served by the library, which calls Start and Close; every goroutine has ended when Close returns.
+// Dragonboat starts and closes the transport. All goroutines have exited when Close returns.
 package rafttransport
 
 import (
@@ -40,33 +36,32 @@ const (
 	kindMessages = 100
 	kindSnapshot = 200
 
-	// maxPayload bounds a frame: the library sends messages of up to 64 MiB together, and one may take it beyond that by as much again.
+	// maxPayload limits a frame. Dragonboat batches up to 64 MiB, and the last message may add as much again.
 	maxPayload = 192 << 20
-	// pieceBytes is what is read or written within one pieceTime. Memory for a frame is taken as it arrives.
+	// pieceBytes is the amount transferred per chunkTimeout. Frame memory is allocated as data arrives.
 	pieceBytes = 1 << 20
 	pieceTime  = 10 * time.Second
-	// idleTime ends a connection on which nothing more comes: the library closes its own after a minute. Who connects has something to say at once, within
-	// firstTime.
+	// idleTime closes idle connections; dragonboat closes its own after a minute. The first frame must arrive within firstFrameTimeout.
 	idleTime  = 3 * time.Minute
 	firstTime = 30 * time.Second
-	// dialTime bounds a connection without TLS, handshakeTime the handshake of one that was taken.
+	// dialTime limits a plaintext dial, and handshakeTimeout an inbound TLS handshake.
 	dialTime      = 5 * time.Second
 	handshakeTime = 5 * time.Second
-	// fewestTaken is how many connections are taken at a time, whatever the process may open.
+	// fewestTaken is the lower bound of the inbound connection limit.
 	fewestTaken = 64
-	// keepBytes is up to which size a connection keeps its buffer.
+	// keepBytes is the largest buffer that a connection reuses.
 	keepBytes = 4 << 20
 )
 
-// Security is the TLS between brokers, with the files of the moment.
+// Security provides inter-broker TLS with the current certificates.
 type Security interface {
-	// MutualServer is the configuration of a listener.
+	// MutualServer returns the listener's configuration.
 	MutualServer() *tls.Config
-	// Dial connects to host:port and shakes hands.
+	// Dial connects to host:port and completes the handshake.
 	Dial(ctx context.Context, network, addr string) (net.Conn, error)
 }
 
-// Port is where a broker's Raft groups are reached. It is the library's config.TransportFactory.
+// Port is a broker's Raft listener. It implements config.TransportFactory.
 type Port struct {
 	listeners []net.Listener
 	tls       Security // nil: plaintext
@@ -75,7 +70,7 @@ type Port struct {
 
 var _ config.TransportFactory = (*Port)(nil)
 
-// listenSoon waits a little for a port that is in use: the broker has found it free before, and a connection of another program may have it for a moment.
+// listenSoon briefly retries a port in use, since another program's outbound connection may hold it.
 func listenSoon(ctx context.Context, addr string) (net.Listener, error) {
 	for tries := 0; ; tries++ {
 		l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
@@ -90,7 +85,7 @@ func listenSoon(ctx context.Context, addr string) (net.Listener, error) {
 	}
 }
 
-// Listen takes an address: host:port, where a host name means all that it stands for, and port 0 a free one. Errors: those of package net; storage.ErrInvalid.
+// Listen binds host:port on every address of the host. Port 0 picks a free one. It returns storage.ErrInvalid or an error of package net.
 func Listen(ctx context.Context, addr string, security Security, log *slog.Logger) (*Port, error) {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -116,7 +111,7 @@ func Listen(ctx context.Context, addr string, security Security, log *slog.Logge
 	return p, nil
 }
 
-// hostsOf are the addresses that a name stands for: those of IPv4, or else those of IPv6.
+// hostsOf resolves a name to its IPv4 addresses, or else its IPv6 addresses.
 func hostsOf(ctx context.Context, host string) ([]string, error) {
 	if host == "" || net.ParseIP(host) != nil {
 		return []string{host}, nil
@@ -144,7 +139,7 @@ func hostsOf(ctx context.Context, host string) ([]string, error) {
 	return six, nil
 }
 
-// Number is the port's number.
+// Number returns the port number.
 func (p *Port) Number() string {
 	_, port, err := net.SplitHostPort(p.listeners[0].Addr().String())
 	if err != nil {
@@ -153,7 +148,7 @@ func (p *Port) Number() string {
 	return port
 }
 
-// Release gives the address back. After Create the library does so.
+// Release closes the listeners. After Create, dragonboat does this.
 func (p *Port) Release() error {
 	var errs []error
 	for _, l := range p.listeners {
@@ -164,7 +159,7 @@ func (p *Port) Release() error {
 	return errors.Join(errs...)
 }
 
-// Validate implements config.TransportFactory: an address is judged where it is listened at, or dialled.
+// Validate implements config.TransportFactory. Addresses are checked on listen and dial instead.
 func (p *Port) Validate(string) bool { return true }
 
 // Create implements config.TransportFactory.
@@ -173,18 +168,18 @@ func (p *Port) Create(_ config.NodeHostConfig, messages raftio.MessageHandler, c
 	return &carrier{port: p, messages: messages, chunks: chunks, ctx: ctx, stop: stop, open: map[net.Conn]struct{}{}}
 }
 
-// carrier takes connections for the library, and makes them.
+// carrier accepts and dials connections for dragonboat.
 type carrier struct {
 	port     *Port
 	messages raftio.MessageHandler
 	chunks   raftio.ChunkHandler
 
-	ctx  context.Context // of everything that was started here
+	ctx  context.Context // canceled by Close
 	stop context.CancelFunc
 	wg   sync.WaitGroup
 
 	mu   sync.Mutex
-	open map[net.Conn]struct{} // taken ones
+	open map[net.Conn]struct{} // inbound connections
 }
 
 var _ raftio.ITransport = (*carrier)(nil)
@@ -213,7 +208,7 @@ func (t *carrier) Close() error {
 	return err
 }
 
-// accept takes connections until the listener is closed. Whatever else goes wrong passes: descriptors come back, and so do a network's addresses.
+// accept accepts connections until the listener is closed. All other errors are treated as transient.
 func (t *carrier) accept(l net.Listener) {
 	backoff := pause.Backoff{First: 5 * time.Millisecond, Most: time.Second}
 	for wait := backoff.First; ; {
@@ -226,7 +221,7 @@ func (t *carrier) accept(l net.Listener) {
 		case errors.Is(err, net.ErrClosed) || t.ctx.Err() != nil:
 			return
 		case wait == backoff.First:
-			t.port.log.Warn("no connection of another broker can be taken for now; trying again", "port", "raft", "error", err)
+			t.port.log.Warn("cannot accept a broker connection; retrying", "port", "raft", "error", err)
 		}
 		select {
 		case <-time.After(wait):
@@ -237,8 +232,7 @@ func (t *carrier) accept(l net.Listener) {
 	}
 }
 
-// keep notes a connection, so that Close ends it, until forget is called. ok is false once Close was called, and where strangers have taken all places: the
-// process needs its descriptors for more than them.
+// keep registers a connection for Close until forget is called. It returns false after Close or at the connection limit.
 func (t *carrier) keep(c net.Conn) (forget func(), ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -253,9 +247,9 @@ func (t *carrier) keep(c net.Conn) (forget func(), ok bool) {
 	}, true
 }
 
-// serve reads a connection to its end. What a peer sends wrong ends the connection only: it makes another one.
+// serve reads frames until the connection ends. A malformed frame closes only that connection.
 func (t *carrier) serve(c net.Conn) {
-	defer func() { _ = c.Close() }() // nothing is written but a farewell
+	defer func() { _ = c.Close() }() // only the close marker is ever written
 	forget, ok := t.keep(c)
 	if !ok {
 		return
@@ -291,7 +285,7 @@ func (t *carrier) serve(c net.Conn) {
 	}
 }
 
-// take hands a payload to the library, which copies what it keeps, and reports whether the connection goes on.
+// take passes a payload to dragonboat, which copies it, and reports whether to keep reading.
 func (t *carrier) take(c net.Conn, kind int, payload []byte) bool {
 	switch kind {
 	case kindMessages:
@@ -311,7 +305,7 @@ func (t *carrier) take(c net.Conn, kind int, payload []byte) bool {
 	return false
 }
 
-// readFrame reads one frame into buf, or into more memory. It waits so long for one to begin. Kind 0 is a farewell.
+// readFrame reads one frame, reusing buf if it fits. Kind 0 is the close marker.
 func readFrame(c net.Conn, buf []byte, plain bool, patience time.Duration) (kind int, payload []byte, err error) {
 	var head [headerSize]byte
 	if err := c.SetReadDeadline(time.Now().Add(patience)); err != nil {
@@ -460,14 +454,14 @@ func (l messageLink) SendMessageBatch(b pb.MessageBatch) error {
 }
 
 // Close implements raftio.IConnection.
-func (l messageLink) Close() { _ = l.c.Close() } // what was sent and not taken is sent again
+func (l messageLink) Close() { _ = l.c.Close() } // Raft resends lost messages
 
 type snapshotLink struct{ *link }
 
 // SendChunk implements raftio.ISnapshotConnection.
 func (l snapshotLink) SendChunk(c pb.Chunk) error { return l.send(kindSnapshot, c.Size(), &c) }
 
-// Close implements raftio.ISnapshotConnection. It waits until the peer has taken what was sent.
+// Close implements raftio.ISnapshotConnection. It waits for the peer's acknowledgement.
 func (l snapshotLink) Close() {
 	if l.c.SetDeadline(time.Now().Add(pieceTime)) == nil {
 		if _, err := l.c.Write([]byte{farewell, farewell}); err == nil {

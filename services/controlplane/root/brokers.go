@@ -24,7 +24,7 @@ func (s *State) admit(c *AdmitBroker) (*State, Result) {
 	switch {
 	case s.WasRemoved(c.ID):
 		return s, removed(c.ID)
-	case known: // registration is what brings its addresses up to date, so a late copy of this changes nothing
+	case known: // only registration updates addresses, so a delayed duplicate is harmless
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case c.AdvertisedLevel < s.Level:
 		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf(
@@ -79,7 +79,7 @@ func (s *State) removeBroker(c *RemoveBroker) (*State, Result) {
 	return s.without(c.ID), Result{Outcome: OutcomeOK}
 }
 
-// without is the state after the removal of a broker that is there.
+// without returns the state with an existing broker removed.
 func (s *State) without(id storage.BrokerID) *State {
 	next := *s
 	i, _ := s.brokerIndex(id)
@@ -88,7 +88,7 @@ func (s *State) without(id storage.BrokerID) *State {
 	return &next
 }
 
-// with is a sorted list with one id more.
+// with returns a copy of a sorted list with id inserted.
 func with(list []storage.BrokerID, id storage.BrokerID) []storage.BrokerID {
 	at, there := slices.BinarySearch(list, id)
 	if there {
@@ -209,7 +209,7 @@ func (s *State) withBroker(b Broker) *State {
 	return &next
 }
 
-// validTexts says what is wrong with the addresses or attributes of a broker.
+// validTexts returns why a broker's addresses or attributes are invalid, or "".
 func (r *rules) validTexts(addresses, attributes map[string]string) string {
 	if !validMap(addresses, r.maxAddresses, r.maxAddress) {
 		return "too many addresses, or one is too long"

@@ -12,7 +12,7 @@ import (
 
 var deterministic = proto.MarshalOptions{Deterministic: true}
 
-// Encode makes the bytes of a log entry. storage.ErrInvalid if a text in it is not UTF-8.
+// Encode serializes a command as a log entry. It returns storage.ErrInvalid for strings that are not UTF-8.
 func Encode(cmd Command) ([]byte, error) {
 	p := &intrav1.RootCommand{Level: uint32(LevelOf(cmd))}
 	switch c := cmd.(type) {
@@ -76,7 +76,7 @@ func decode(entry []byte, understood storage.Level) (Command, storage.Level, err
 	}
 	level := storage.Level(p.Level)
 	if level > understood {
-		return nil, level, fmt.Errorf("root command of level %d, this process understands %d: %w", level, understood,
+		return nil, level, fmt.Errorf("root command requires feature level %d, but this version supports %d: %w", level, understood,
 			storage.ErrNewerFormat)
 	}
 	d := decoder{}
@@ -127,7 +127,7 @@ func decode(entry []byte, understood storage.Level) (Command, storage.Level, err
 		c := b.DeletePolicy
 		cmd = &DeletePolicy{Name: c.Name, Nonce: d.optionalNonce(c.Nonce), ExpectVersion: c.ExpectVersion}
 	default:
-		return nil, level, fmt.Errorf("root command of level %d that this process does not know: %w", level, storage.ErrNewerFormat)
+		return nil, level, fmt.Errorf("unknown root command at feature level %d: %w", level, storage.ErrNewerFormat)
 	}
 	if d.bad {
 		return nil, level, nil
@@ -135,16 +135,16 @@ func decode(entry []byte, understood storage.Level) (Command, storage.Level, err
 	return cmd, level, nil
 }
 
-// Encode makes the bytes in which a replica answers.
+// Encode serializes the result.
 func (r Result) Encode() []byte {
 	b, err := deterministic.Marshal(&intrav1.RootResult{Outcome: intrav1.RootOutcome(r.Outcome), Already: r.Already, Detail: r.Detail})
 	if err != nil {
-		panic(fmt.Sprintf("root: encode result: %v", err)) // its text is ours
+		panic(fmt.Sprintf("root: encode result: %v", err)) // Detail is always valid UTF-8
 	}
 	return b
 }
 
-// DecodeResult reads what Result.Encode wrote.
+// DecodeResult parses the output of Result.Encode.
 func DecodeResult(b []byte) (Result, error) {
 	var p intrav1.RootResult
 	if err := proto.Unmarshal(b, &p); err != nil || p.Outcome == 0 {

@@ -29,7 +29,7 @@ func attributesToProto(m map[string]string) []*intrav1.Label {
 	return out
 }
 
-// nonceToProto leaves out a nonce that there is none of.
+// nonceToProto omits a zero nonce.
 func nonceToProto(n metadata.Nonce, always bool) []byte {
 	if n.IsZero() && !always {
 		return nil
@@ -77,7 +77,7 @@ func boundFromProto[T ~int64 | ~uint64](b *intrav1.PolicyBound) *tiering.Limit[T
 	return &l
 }
 
-// optionalUint32 clamps what does not fit, which the validation then refuses by its number.
+// optionalUint32 clamps out-of-range values, which validation then rejects.
 func optionalUint32(n *int) *uint32 {
 	if n == nil {
 		return nil
@@ -89,7 +89,7 @@ func optionalUint32(n *int) *uint32 {
 	return &u
 }
 
-// decoder notes whether anything was malformed.
+// decoder converts protobuf messages and records whether any field was malformed.
 type decoder struct{ bad bool }
 
 func (d *decoder) id(b []byte) [16]byte {
@@ -174,7 +174,7 @@ func (d *decoder) broker(b *intrav1.BrokerRecord) Broker {
 	return out
 }
 
-// policies reads those of a snapshot into a state.
+// policies loads a snapshot's policies into a state.
 func (d *decoder) policies(p *intrav1.RootSnapshot, st *State) *State {
 	var all []NamedPolicy
 	for i, r := range p.Policies {

@@ -7,11 +7,10 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// LevelNumbers is the level of the cluster from which each Raft group numbers its replicas itself.
+// LevelNumbers is the feature level from which replica numbers are per Raft group.
 const LevelNumbers storage.Level = 2
 
-// LevelOf is the level that introduced a command with all that it says: it is never proposed to a cluster below, and stands in its log entry. A field, value or
-// setting that comes later than its command has a level of its own, since an older build would read past it or refuse it.
+// LevelOf returns the feature level that a command requires, which is stored in its log entry. Fields, values and settings added later require their own level, because an older version would ignore or reject them.
 func LevelOf(cmd Command) storage.Level {
 	switch c := cmd.(type) {
 	case *UpdatePolicy:

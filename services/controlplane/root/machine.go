@@ -9,28 +9,26 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Machine is root's state machine. Apply and Restore are for one goroutine at a time; the States are for all.
+// Machine is the state machine of the root group. It is not safe for concurrent use, but its States are.
 type Machine struct {
 	understood storage.Level
 	st         *State
-	applied    storage.Level // highest level that introduced something applied
+	applied    storage.Level // highest feature level of any applied command
 	stopped    error
 }
 
-// New returns an empty machine that understands commands, snapshots and cluster levels up to this level.
+// New returns an empty machine that supports feature levels up to the given one.
 func New(understood storage.Level) *Machine {
 	return &Machine{understood: understood, st: &State{}, applied: storage.FirstLevel}
 }
 
-// State returns the present state.
+// State returns the current state.
 func (m *Machine) State() *State { return m.st }
 
 // Stopped returns why the machine has stopped, or nil.
 func (m *Machine) Stopped() error { return m.stopped }
 
-// Apply applies one log entry. What a command is refused for is in the Result. An error means that the machine has stopped before
-// this entry, applies nothing any more and must not be snapshotted: storage.ErrNewerFormat (the entry is of a higher level, or
-// raises the cluster beyond what this process understands) or storage.ErrCorrupt.
+// Apply applies one log entry. Rejections are reported in the Result. An error means that the machine has stopped before this entry and must not be snapshotted. It is storage.ErrCorrupt, or storage.ErrNewerFormat if the entry requires or sets an unsupported feature level.
 func (m *Machine) Apply(entry []byte) (Result, error) {
 	if m.stopped != nil {
 		return Result{}, m.stopped
@@ -39,7 +37,7 @@ func (m *Machine) Apply(entry []byte) (Result, error) {
 	cmd, level, err := decode(entry, understood)
 	if err == nil {
 		if to := m.st.risesTo(cmd); to > understood {
-			err = fmt.Errorf("the cluster rises to level %d, this process understands %d: %w", to, understood, storage.ErrNewerFormat)
+			err = fmt.Errorf("the cluster is moving to feature level %d, but this version supports %d: %w", to, understood, storage.ErrNewerFormat)
 		}
 	}
 	if err != nil {
@@ -160,7 +158,7 @@ func (s *State) pauseTiering(c *PauseTiering) (*State, Result) {
 	return &next, Result{Outcome: OutcomeOK}
 }
 
-// risesTo is the level that the cluster would have after cmd, 0 if cmd does not change it.
+// risesTo returns the feature level after cmd, or 0 if cmd does not change it.
 func (s *State) risesTo(cmd Command) storage.Level {
 	switch c := cmd.(type) {
 	case *Found:

@@ -7,13 +7,13 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// Place is where a bucket lies that is called by a URL. Moves counts what was moved there: another number is another content.
+// Place is the current location of a bucket. Moves counts the moves to it, each of which changes its content.
 type Place struct {
 	URL   string
 	Moves uint32
 }
 
-// Place is where the bucket of a URL lies now. One step leads there, always: see moveBucket.
+// Place resolves a bucket URL to its current location. Redirects never chain; see moveBucket.
 func (s *State) Place(url string) Place {
 	i, ok := s.bucketIndex(url)
 	if ok && s.Buckets[i].MovedTo != "" {
@@ -26,8 +26,7 @@ func (s *State) Place(url string) Place {
 	return Place{url, s.Buckets[i].Moves}
 }
 
-// moveBucket records that From, and with it every URL that means the same place, means To. To may only have meant what is moved now: that is the way back. So no URL
-// ever leads to one that has moved itself, and there are no chains and no circles.
+// moveBucket redirects From, and every URL that resolves to it, to To. To may itself be redirected only to the bucket being moved, which undoes a move. This rules out chains and cycles.
 func (s *State) moveBucket(c *MoveBucket) (*State, Result) {
 	from, to := s.Place(c.From).URL, s.Place(c.To).URL
 	switch {
@@ -47,7 +46,7 @@ func (s *State) moveBucket(c *MoveBucket) (*State, Result) {
 	next := *s
 	next.Buckets, next.TieringVersion = slices.Clone(s.Buckets), s.TieringVersion+1
 	old, here := next.bucket(from), next.bucket(c.To)
-	if old.Claim.Epoch > 0 && !c.KeepClaim { // the copies of the claims are there, too
+	if old.Claim.Epoch > 0 && !c.KeepClaim { // the claims were copied with the bucket
 		here.Claim = old.Claim
 	}
 	old.Claim = tiering.Claim{}
@@ -62,7 +61,7 @@ func (s *State) moveBucket(c *MoveBucket) (*State, Result) {
 	return &next, Result{Outcome: OutcomeOK}
 }
 
-// bucket is what is recorded of a bucket, or a new record.
+// bucket returns the record of a bucket, or a new one.
 func (s *State) bucket(url string) Bucket {
 	if i, ok := s.bucketIndex(url); ok {
 		return s.Buckets[i]
@@ -70,7 +69,7 @@ func (s *State) bucket(url string) Bucket {
 	return Bucket{URL: url}
 }
 
-// put records a bucket in a state that nobody else has yet.
+// put stores a bucket in an unpublished state.
 func (s *State) put(b Bucket) {
 	i, ok := s.bucketIndex(b.URL)
 	if !ok {

@@ -14,8 +14,7 @@ import (
 // MaxPolicies bounds the policies of a cluster.
 const MaxPolicies = 10_000
 
-// Settings is what a policy sets itself: what is nil it inherits from "default", and "default" from the built-in values. As a change: what is nil
-// stays. A limit that is off, one of 0, and none are three things.
+// Settings holds a policy's explicit values. Nil fields inherit from "default", which inherits the built-in values. In an update, nil means unchanged. Off, zero and nil are distinct for a limit.
 type Settings struct {
 	ReplicationFactor      *int
 	MinReplicas            *int
@@ -41,18 +40,18 @@ type Settings struct {
 
 // setting is one field of Settings.
 type setting struct {
-	since storage.Level // that introduced it: below, no replica knows it
+	since storage.Level // the feature level that introduced it
 	name  string
 	has   func(*Settings) bool
 	copy  func(to, from *Settings)
-	at    func(*Settings) any // where it stands: a **T
+	at    func(*Settings) any // returns the field's address, a **T
 }
 
 func settingAt[T any](since storage.Level, name string, at func(*Settings) **T) setting {
 	return setting{since, name, func(s *Settings) bool { return *at(s) != nil }, func(to, from *Settings) { *at(to) = *at(from) }, func(s *Settings) any { return at(s) }}
 }
 
-// settings are all, in the order in which people see them.
+// settings lists all settings in display order.
 var settings = []setting{
 	settingAt(1, "replication_factor", func(s *Settings) **int { return &s.ReplicationFactor }),
 	settingAt(1, "min_replicas", func(s *Settings) **int { return &s.MinReplicas }),
@@ -76,7 +75,7 @@ var settings = []setting{
 	settingAt(4, "group_max_idle", func(s *Settings) **tiering.Limit[time.Duration] { return &s.GroupMaxIdle }),
 }
 
-// SettingNames are the names of all settings, in the order in which people see them.
+// SettingNames returns the names of all settings in display order.
 func SettingNames() []string {
 	out := make([]string, len(settings))
 	for i, f := range settings {
@@ -85,7 +84,7 @@ func SettingNames() []string {
 	return out
 }
 
-// Sets reports whether the setting of this name is set, to whatever value.
+// Sets reports whether the named setting has an explicit value.
 func (s Settings) Sets(name string) bool {
 	i := settingIndex(name)
 	return i >= 0 && settings[i].has(&s)
@@ -95,7 +94,7 @@ func settingIndex(name string) int {
 	return slices.IndexFunc(settings, func(f setting) bool { return f.name == name })
 }
 
-// Change is s with what is set of c, and without what unset names.
+// Change returns s with the values of c applied and the settings in unset cleared.
 func (s Settings) Change(c Settings, unset []string) Settings {
 	for _, f := range settings {
 		if slices.Contains(unset, f.name) {
@@ -107,7 +106,7 @@ func (s Settings) Change(c Settings, unset []string) Settings {
 	return s
 }
 
-// over is p with what is set. It leaves the version.
+// over returns p overridden by the explicit values. The version is unchanged.
 func (s Settings) over(p Policy) Policy {
 	set(&p.ReplicationFactor, s.ReplicationFactor)
 	set(&p.MinReplicas, s.MinReplicas)
@@ -138,7 +137,7 @@ func set[T any](to *T, from *T) {
 	}
 }
 
-// Values are all settings at the value that counts, none unset.
+// Values returns the effective value of every setting.
 func (p Policy) Values() Settings {
 	least := p.EffectiveMinReplicas()
 	return Settings{ReplicationFactor: &p.ReplicationFactor, MinReplicas: &least, Acks: &p.Acks, SpreadBy: &p.SpreadBy, MinDomains: &p.MinDomains,
@@ -149,14 +148,14 @@ func (p Policy) Values() Settings {
 		GroupMaxIdle: &p.GroupMaxIdle}
 }
 
-// NamedPolicy is a policy as it was written, and as it is in effect.
+// NamedPolicy holds a policy's explicit and effective values.
 type NamedPolicy struct {
 	Name     string
 	Settings Settings
 	Policy
 }
 
-// allFaults says everything that is wrong with a policy as it is in effect, and with what it sets.
+// allFaults returns all problems with a policy's explicit and effective values.
 func (r *rules) allFaults(p NamedPolicy) []string {
 	out := r.faults(p.Policy)
 	if n := p.Settings.MinReplicas; n != nil && *n == 0 {
@@ -165,8 +164,7 @@ func (r *rules) allFaults(p NamedPolicy) []string {
 	return out
 }
 
-// PolicyOf is how a topic is kept that is bound to the policy of this name; empty: "default". False: there is none. Then the answer has the
-// sizes of "default" for open segments, and nothing in it expires or moves anything.
+// PolicyOf returns the named effective policy; "" means "default". For an unknown name it returns false and a safe fallback that has the default segment sizes and never expires or moves data.
 func (s *State) PolicyOf(name string) (Policy, bool) {
 	if i, ok := s.policyIndex(name); ok {
 		return s.Policies[i].Policy, true
@@ -180,7 +178,7 @@ func (s *State) PolicyOf(name string) (Policy, bool) {
 	return p, false
 }
 
-// NamedPolicy is the policy of this name; empty: "default". False: there is none.
+// NamedPolicy looks up a policy by name; "" means "default".
 func (s *State) NamedPolicy(name string) (NamedPolicy, bool) {
 	i, ok := s.policyIndex(name)
 	if !ok {
@@ -189,7 +187,7 @@ func (s *State) NamedPolicy(name string) (NamedPolicy, bool) {
 	return s.Policies[i], true
 }
 
-// Origin says where the value of a setting comes from that is in effect in a policy: "policy", "default" or "built in".
+// Origin returns the source of a setting's effective value: "policy", "default" or "built in".
 func (s *State) Origin(p NamedPolicy, setting string) string {
 	def, _ := s.NamedPolicy(DefaultPolicy)
 	switch {
@@ -208,7 +206,7 @@ func (s *State) policyIndex(name string) (int, bool) {
 	return slices.BinarySearchFunc(s.Policies, name, func(p NamedPolicy, name string) int { return strings.Compare(p.Name, name) })
 }
 
-// withPolicies is the state with these policies, each as it is in effect.
+// withPolicies returns the state with these policies and recomputes their effective values.
 func (s *State) withPolicies(all []NamedPolicy, version uint64) *State {
 	next := *s
 	next.Policies, next.PolicyVersion = all, version
@@ -227,13 +225,13 @@ func (s *State) withPolicies(all []NamedPolicy, version uint64) *State {
 	return &next
 }
 
-// foundedBy is the state with the policy "default" of a cluster whose founding list names n brokers.
+// foundedBy returns the state with the default policy for a cluster of n initial brokers.
 func (s *State) foundedBy(n int) *State {
 	rf := min(s.rules().foundingFactor, max(1, n))
 	return s.withPolicies([]NamedPolicy{{Name: DefaultPolicy, Settings: Settings{ReplicationFactor: &rf}, Policy: Policy{Version: 1}}}, 1)
 }
 
-// needs is what a policy demands of the brokers that are there, for any segment to be opened.
+// needs describes the brokers that a policy requires to open a segment.
 type needs struct {
 	brokers, domains int
 	attribute        string
@@ -247,7 +245,7 @@ func (p Policy) needs() needs {
 	return n
 }
 
-// tooFew says why the brokers that take segments, without one of them, are too few for a policy, or nothing: ranges would stop at their next segment.
+// tooFew returns why the active brokers, excluding one, cannot satisfy a policy, or "".
 func (s *State) tooFew(p Policy, but storage.BrokerID) string {
 	need, n, domains := p.needs(), 0, map[string]bool{}
 	for _, b := range s.Brokers {
@@ -269,7 +267,7 @@ func (s *State) tooFew(p Policy, but storage.BrokerID) string {
 	return ""
 }
 
-// said names the policy that a text is about, where it is not the one that is meant.
+// said prefixes a message with the policy's name, unless it is the policy being changed.
 func said(meant, name, what string) string {
 	if name == meant {
 		return what
@@ -277,7 +275,7 @@ func said(meant, name, what string) string {
 	return "policy " + name + ": " + what
 }
 
-// tooFewWithout says which policies could not be kept without a broker.
+// tooFewWithout describes the policies that cannot be satisfied without a broker.
 func (s *State) tooFewWithout(id storage.BrokerID) string {
 	var out []string
 	for _, p := range s.Policies {
@@ -288,8 +286,7 @@ func (s *State) tooFewWithout(id storage.BrokerID) string {
 	return strings.Join(out, "; ")
 }
 
-// worse says what is wrong with the policies of next: of every policy that is in effect as it was not before, because it or "default" changed. A new one
-// may ask for the brokers that "default" asks for, also while not all founders are there.
+// worse validates every policy whose effective values differ in next. A new policy may require as many brokers as "default", even before all initial brokers have joined.
 func (s *State) worse(next *State, changed string) (Outcome, string) {
 	var faults, few []string
 	for _, p := range next.Policies {
@@ -318,7 +315,7 @@ func (s *State) worse(next *State, changed string) (Outcome, string) {
 	return OutcomeOK, ""
 }
 
-// policyChange answers what UpdatePolicy and DeletePolicy have in common. False: the command is to be applied.
+// policyChange runs the checks shared by UpdatePolicy and DeletePolicy. It returns false if the command should be applied.
 func (s *State) policyChange(n metadata.Nonce, expect uint64) (Result, bool) {
 	switch {
 	case n.IsZero():
@@ -331,7 +328,7 @@ func (s *State) policyChange(n metadata.Nonce, expect uint64) (Result, bool) {
 	return Result{}, false
 }
 
-// changed is the state after a change of its policies.
+// changed returns the state after a policy change.
 func (s *State) changed(all []NamedPolicy, n metadata.Nonce) *State {
 	next := s.withPolicies(all, s.PolicyVersion+1)
 	next.policyNonces = append(slices.Clone(s.policyNonces), n)
@@ -339,7 +336,7 @@ func (s *State) changed(all []NamedPolicy, n metadata.Nonce) *State {
 	return next
 }
 
-// Try is the state that a command would make, and what would become of it. It changes nothing.
+// Try returns the state and result that a command would produce, without applying it.
 func (s *State) Try(c Command) (*State, Result) { return s.apply(c) }
 
 func (s *State) updatePolicy(c *UpdatePolicy) (*State, Result) {

@@ -13,16 +13,16 @@ import (
 // Acks says how many replicas must have a record before it is acknowledged.
 type Acks uint8
 
-// The kinds of acknowledgement. There is none that is weaker.
+// Acknowledgement modes.
 const (
 	AcksQuorum Acks = 1
 	AcksAll    Acks = 2
 )
 
-// Placement says what happens while a replica set cannot be spread over MinDomains.
+// Placement selects the behavior when a replica set cannot span MinDomains.
 type Placement uint8
 
-// Soft places it anyway, hard refuses to.
+// Soft placement proceeds anyway; hard placement fails.
 const (
 	PlacementSoft Placement = 1
 	PlacementHard Placement = 2
@@ -35,22 +35,22 @@ const (
 	DefaultSegmentMaxAge   = time.Hour
 )
 
-// DefaultPolicy is the policy that always exists: topics that name none are kept by it, and others inherit from it.
+// DefaultPolicy is the policy of topics that name none. It always exists, and other policies inherit from it.
 const DefaultPolicy = "default"
 
-// Policy is how topics are kept: every setting with the value that counts. Only MinReplicas may be without one.
+// Policy holds the effective storage settings of a topic. Only MinReplicas may be unset.
 type Policy struct {
-	Version           uint64 // of the policies when this one was last changed; 0: there is no cluster yet
+	Version           uint64 // PolicyVersion at its last change; 0 before bootstrap
 	ReplicationFactor int
-	MinReplicas       int // with fewer live replicas no segment is opened; 0: not set, it follows the quorum
+	MinReplicas       int // live replicas required to open a segment; 0 means the quorum
 	Acks              Acks
-	SpreadBy          string // attribute of brokers over whose values a replica set is spread; empty: over none
+	SpreadBy          string // broker attribute that defines failure domains, if any
 	MinDomains        int
 	Placement         Placement
 	SegmentMaxBytes   uint64
 	SegmentMaxAge     time.Duration
 
-	// Retention counts sealed segments of a topic, wherever they lie: by age since the seal, and by bytes of all together.
+	// Retention limits a topic's sealed segments, local or tiered, by age since the seal and by total size.
 	RetentionMaxAge   tiering.Limit[time.Duration]
 	RetentionMaxBytes tiering.Limit[uint64]
 	// Tiering uploads sealed segments, TieringDelay after the seal, to TieringBucket (empty: the broker's own) in TieringStorageClass (empty:
@@ -59,11 +59,11 @@ type Policy struct {
 	TieringBucket       string
 	TieringStorageClass string
 	TieringDelay        time.Duration
-	// LocalRetention bounds which of the uploaded segments have local copies too.
+	// LocalRetention limits which uploaded segments keep local replicas.
 	LocalRetentionMaxAge   tiering.Limit[time.Duration]
 	LocalRetentionMaxBytes tiering.Limit[uint64]
 
-	// A range that gets more than one of these rates is split by itself, as long as the topic has fewer ranges than MaxRanges.
+	// A range that exceeds either rate is split automatically while the topic has fewer than MaxRanges.
 	SplitBytesPerSecond   tiering.Limit[uint64]
 	SplitRecordsPerSecond tiering.Limit[uint64]
 	MaxRanges             int
@@ -74,13 +74,13 @@ type Policy struct {
 	unresolved bool
 }
 
-// Tiers is what the planner of uploads, evictions and expiry needs of the policy. ProducerExpiry is the caller's to set.
+// Tiers returns the settings for the tiering planner. The caller sets ProducerExpiry.
 func (p Policy) Tiers() tiering.Policy {
 	return tiering.Policy{Resolved: !p.unresolved, Tiering: p.Tiering, Delay: p.TieringDelay, RetentionAge: p.RetentionMaxAge,
 		RetentionBytes: p.RetentionMaxBytes, LocalAge: p.LocalRetentionMaxAge, LocalBytes: p.LocalRetentionMaxBytes}
 }
 
-// Like is the policy for a segment that is to be kept as another one was, whose set was opened with this factor and quorum.
+// Like returns the policy with the replication factor and quorum of an existing segment.
 func (p Policy) Like(replicationFactor, quorum int) Policy {
 	p.ReplicationFactor, p.MinReplicas, p.MinDomains, p.Acks, p.Placement = replicationFactor, 0, 1, AcksQuorum, PlacementSoft
 	if quorum > p.Quorum() {
@@ -97,7 +97,7 @@ func (p Policy) Quorum() int {
 	return p.ReplicationFactor/2 + 1
 }
 
-// EffectiveMinReplicas is MinReplicas, or what it follows while it is not set.
+// EffectiveMinReplicas returns MinReplicas, or the quorum if it is unset.
 func (p Policy) EffectiveMinReplicas() int {
 	if p.MinReplicas == 0 {
 		return p.Quorum()
@@ -105,7 +105,7 @@ func (p Policy) EffectiveMinReplicas() int {
 	return p.MinReplicas
 }
 
-// faults says everything that is wrong with the policy, each in a few words; nothing if it may be used.
+// faults returns all problems with the policy.
 func (r *rules) faults(p Policy) []string {
 	var out []string
 	fault := func(bad bool, format string, args ...any) {
@@ -136,7 +136,7 @@ func (r *rules) faults(p Policy) []string {
 	return slices.Concat(out, r.segmentFaults(p.SegmentMaxBytes, p.SegmentMaxAge), r.tierFaults(p))
 }
 
-// SegmentFaults says what is wrong with the size and the age at which segments are closed, in a cluster that this build founds.
+// SegmentFaults validates the segment size and age limits at the newest feature level.
 func SegmentFaults(maxBytes uint64, maxAge time.Duration) []string {
 	return rulesOf(storage.CurrentLevel).segmentFaults(maxBytes, maxAge)
 }
@@ -151,8 +151,7 @@ func (r *rules) segmentFaults(maxBytes uint64, maxAge time.Duration) (out []stri
 	return out
 }
 
-// tierFaults are those of retention and tiers. A bound of 0 keeps no sealed segment; any other must leave room for one, because segments go as a
-// whole: else records would go far earlier than it says, or stay far longer.
+// tierFaults validates the retention and tiering settings. Segments expire whole, so a nonzero limit must allow at least one segment.
 func (r *rules) tierFaults(p Policy) (out []string) {
 	fault := func(bad bool, format string, args ...any) {
 		if bad {

@@ -9,7 +9,7 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// Bounds of the state.
+// State limits.
 const (
 	MaxVnodes    = 1024
 	MaxBrokers   = 4096
@@ -19,34 +19,32 @@ const (
 	// MaxAttributes bounds the attributes of a broker, MaxAttribute the bytes of one name or value.
 	MaxAttributes = 16
 	MaxAttribute  = 128
-	// MaxGeneration is how often the replicas of one broker may be retired.
+	// MaxGeneration limits how often a broker's Raft replicas can be retired.
 	MaxGeneration = 63
-	// MaxBuckets bounds the buckets that a cluster writes to in its life, MaxURL the bytes of their URLs.
+	// MaxBuckets limits the buckets that a cluster ever writes to, and MaxURL their URL length.
 	MaxBuckets = 1024
 	MaxURL     = 2048
 )
 
-// Vnode is one shard of the metadata: the arcs of the ring that it owns and the broker on which its group was started. Every broker
-// runs a replica of it; who is a member now, the group itself knows.
+// Vnode describes a metadata shard. Every broker runs a replica of it. Its current membership is stored in its own Raft group.
 type Vnode struct {
 	ID      uint32
 	Arcs    []metadata.Arc
-	Members []storage.BrokerID // that founded the group
-	// Confirmed: the group has applied its first command. Its replicas are never started from nothing again.
+	Members []storage.BrokerID // initial members
+	// Confirmed means that the group has applied its first command and must never be bootstrapped again.
 	Confirmed bool
 }
 
-// Ring is the recorded division of topic names among vnodes. No configuration overrides it.
+// Ring assigns topic names to vnodes. Configuration cannot override it.
 type Ring struct {
 	Version uint64
 	Vnodes  []Vnode // by id
 }
 
-// BrokerState says what is to become of a broker.
+// BrokerState is the administrative state of a broker.
 type BrokerState uint8
 
-// The states of a broker. A draining one is about to restart and takes no new work; a decommissioning one gives everything away and
-// is then removed. One excludes the other.
+// Broker states. A draining broker is about to restart and takes no new work. A decommissioning broker hands off its data and is then removed.
 const (
 	BrokerActive BrokerState = iota
 	BrokerDraining
@@ -66,7 +64,7 @@ func (s BrokerState) String() string {
 	return "unknown"
 }
 
-// Broker is what root knows of one broker. Its maps are shared: do not write to them.
+// Broker is the registration of a broker. Its maps must not be modified.
 type Broker struct {
 	ID              storage.BrokerID
 	Boot            storage.Boot // 0: admitted, not registered yet
@@ -77,34 +75,34 @@ type Broker struct {
 	AdvertisedLevel storage.Level
 
 	State        BrokerState
-	StateVersion uint64 // rises with every change of State: what SetBrokerState expects
+	StateVersion uint64 // incremented when State changes; see SetBrokerState
 	AdmitTime    storage.Time
 	RegisterTime storage.Time // of this boot
-	// Generation counts how often its Raft replicas were retired because it was away for too long.
+	// Generation counts how often its Raft replicas were retired after a long outage.
 	Generation uint32
-	// ReadyBoot is the boot under which all its replicas had caught up; it may vote while that is its Boot.
+	// ReadyBoot is the last boot in which all its Raft replicas caught up. It may vote while this equals Boot.
 	ReadyBoot storage.Boot
 
 	stateNonce, admitNonce metadata.Nonce
 }
 
-// Ready reports whether the replicas of this boot of the broker have caught up once.
+// Ready reports whether the broker's Raft replicas have caught up since it started.
 func (b Broker) Ready() bool { return b.Boot != 0 && b.ReadyBoot == b.Boot }
 
 // State is the whole state at one index. It is immutable.
 type State struct {
-	Cluster    storage.ClusterID // zero: not founded
+	Cluster    storage.ClusterID // zero before bootstrap
 	FoundNonce metadata.Nonce
 	Level      storage.Level // of the cluster
 	Ring       Ring
 	Brokers    []Broker           // by id, removed ones not included
-	Removed    []storage.BrokerID // sorted: ids that are never taken again
-	GivenUp    []storage.BrokerID // sorted: those of Removed whose disks were given up with what only they held
-	Policy     Policy             // "default", as it is in effect
+	Removed    []storage.BrokerID // sorted; these IDs are never reused
+	GivenUp    []storage.BrokerID // sorted; the subset of Removed that was declared lost
+	Policy     Policy             // the effective default policy
 	Policies   []NamedPolicy      // by name, "default" among them
-	// PolicyVersion rises with every change of any policy.
+	// PolicyVersion is incremented when any policy changes.
 	PolicyVersion uint64
-	// TieringPaused: nothing is uploaded, evicted or expired. TieringVersion counts the changes of that, and of where buckets lie.
+	// TieringPaused stops uploads, eviction and expiry. TieringVersion counts pauses, resumes and bucket moves.
 	TieringPaused  bool
 	TieringVersion uint64
 	// Buckets are those that this cluster has written to, by URL.
@@ -113,35 +111,35 @@ type State struct {
 	policyNonces []metadata.Nonce // of the newest changes, oldest first
 }
 
-// WasRemoved reports whether a broker of this id was part of the cluster and is so no more, for ever.
+// WasRemoved reports whether a broker was permanently removed from the cluster.
 func (s *State) WasRemoved(id storage.BrokerID) bool {
 	_, ok := slices.BinarySearch(s.Removed, id)
 	return ok
 }
 
-// WasGivenUp reports whether a broker was removed with whatever only its disk held: it is lost, as an operator has said.
+// WasGivenUp reports whether an operator declared a broker and its data lost.
 func (s *State) WasGivenUp(id storage.BrokerID) bool {
 	_, ok := slices.BinarySearch(s.GivenUp, id)
 	return ok
 }
 
-// Bucket is what is recorded of a bucket.
+// Bucket is the metadata of a bucket.
 type Bucket struct {
 	URL string
-	// Claim is the newest one of this cluster: recorded before it is written.
+	// Claim is this cluster's latest claim. It is recorded here before it is written to the bucket.
 	Claim tiering.Claim
-	// MovedTo is the URL of the place where it lies now; empty: where its own says.
+	// MovedTo is the bucket's new URL, if it was moved.
 	MovedTo string
-	// Moves is how often another bucket was moved here.
+	// Moves counts the buckets moved to this URL.
 	Moves uint32
-	// SameAs is another URL of the same bucket, under which its claim is recorded; empty: under this one.
+	// SameAs is the alias under which the bucket's claim is stored, if any.
 	SameAs string
 }
 
 // Claim is the newest claim on the bucket of a URL; its Epoch is 0 if there is none.
 func (s *State) Claim(url string) tiering.Claim { return s.bucket(s.claimed(url)).Claim }
 
-// claimed is the URL under which the claim on a bucket is recorded.
+// claimed returns the URL under which a bucket's claim is stored.
 func (s *State) claimed(url string) string {
 	b := s.bucket(url)
 	if b.SameAs == "" {
@@ -178,27 +176,24 @@ func (s *State) brokerIndex(id storage.BrokerID) (int, bool) {
 	})
 }
 
-// Command is one of the command types of this package. Encode makes the bytes of a log entry of it.
+// Command is an input of the state machine. Encode serializes it as a log entry.
 type Command interface{ isCommand() }
 
-// Found makes the cluster: its id, its level, and a ring of Vnodes equal arcs on Broker. Once, for ever: the same nonce again
-// changes nothing, any other finds OutcomeFounded.
+// Found bootstraps the cluster with an ID, a feature level, and Vnodes equal arcs on Broker. A retry with the same nonce is a no-op; any other returns OutcomeAlreadyBootstrapped.
 type Found struct {
 	Cluster storage.ClusterID
 	Vnodes  int
 	Broker  storage.BrokerID
 	Level   storage.Level
 	Nonce   metadata.Nonce
-	// Brokers is how many brokers the founding list names, 0 for one: the first replication factor is the lower of it and 3.
+	// Brokers is the number of initial brokers; 0 means one. It sets the default replication factor, up to 3.
 	Brokers int
 }
 
 // ConfirmVnode records that the vnode's group has applied its first command.
 type ConfirmVnode struct{ Vnode uint32 }
 
-// RegisterBroker announces a start of a broker. Accepted only with a boot above the registered one and a journal that reaches the
-// recorded group; else OutcomeCloneOrRollback: the disk was cloned or rolled back. The same nonce again answers the recorded
-// success.
+// RegisterBroker records a broker start. It returns OutcomeCloneOrRollback unless the boot number has increased and the journal reaches the recorded group. A retry with the same nonce succeeds.
 type RegisterBroker struct {
 	ID              storage.BrokerID
 	Boot            storage.Boot
@@ -210,8 +205,7 @@ type RegisterBroker struct {
 	Time            storage.Time
 }
 
-// RefreshBroker raises the recorded journal group of a running broker. Under another boot than the registered one it answers
-// OutcomeStaleBoot: another process runs with this identity.
+// RefreshBroker advances the journal group of a running broker. It returns OutcomeStaleBoot if another process has registered with the same identity.
 type RefreshBroker struct {
 	ID           storage.BrokerID
 	Boot         storage.Boot
@@ -221,9 +215,7 @@ type RefreshBroker struct {
 // SetLevel raises the cluster's level, if it is Expect and every registered broker has advertised To.
 type SetLevel struct{ Expect, To storage.Level }
 
-// AdmitBroker lets a broker in, so that its Raft replicas may be added. One that is known already, under whatever nonce, changes
-// nothing and is a success; a removed one is refused with OutcomeRemoved for ever; one that does not understand the cluster's level
-// is a conflict.
+// AdmitBroker adds a broker so that its Raft replicas can join. It is a no-op for a known broker, returns OutcomeRemoved for a removed one, and conflicts if the broker does not support the cluster's feature level.
 type AdmitBroker struct {
 	ID              storage.BrokerID
 	Nonce           metadata.Nonce
@@ -233,8 +225,7 @@ type AdmitBroker struct {
 	Time            storage.Time
 }
 
-// SetBrokerState changes a broker's state, if its state version is ExpectVersion. The same nonce again answers success while no
-// later change was made. Draining and decommissioning exclude each other: the way from one to the other leads through active.
+// SetBrokerState changes a broker's state if its state version is ExpectVersion. A retry with the same nonce succeeds until the next change. A broker must become active between draining and decommissioning.
 type SetBrokerState struct {
 	ID            storage.BrokerID
 	ExpectVersion uint64
@@ -242,62 +233,56 @@ type SetBrokerState struct {
 	Nonce         metadata.Nonce
 }
 
-// RemoveBroker takes a decommissioning broker out for ever. Its id is never admitted or registered again. The last broker stays.
+// RemoveBroker permanently removes a decommissioning broker, unless it is the last one.
 type RemoveBroker struct{ ID storage.BrokerID }
 
-// GiveUpBrokers takes brokers out for ever whose disks are lost, though metadata names what they held: an operator has said so. One stays at least. What
-// is so already is a success.
+// GiveUpBrokers permanently removes brokers that an operator declared lost, even if they still hold replicas. At least one broker must remain. It is idempotent.
 type GiveUpBrokers struct{ IDs []storage.BrokerID }
 
-// BrokerReady records that all replicas of the broker, of this generation, have caught up under this boot. For another boot than
-// the registered one, or another generation, it changes nothing.
+// BrokerReady records that all of a broker's Raft replicas have caught up. It has no effect for a stale boot or generation.
 type BrokerReady struct {
 	ID         storage.BrokerID
 	Boot       storage.Boot
 	Generation uint32
 }
 
-// RetireReplicas gives a broker that was away for too long a new generation of Raft replicas, if its generation is
-// ExpectGeneration: those it has are taken out of their groups, and it joins anew when it comes back.
+// RetireReplicas starts a new generation of Raft replicas for a broker at ExpectGeneration after a long outage. Its old replicas are removed from their groups, and it rejoins when it returns.
 type RetireReplicas struct {
 	ID               storage.BrokerID
 	ExpectGeneration uint32
 }
 
-// UpdatePolicy creates a policy or changes what is set of it, if the policies are at ExpectVersion. The same nonce again answers success. No change
-// may leave any policy with a fault, nor with fewer brokers than it needs.
+// UpdatePolicy creates or updates a policy if PolicyVersion is ExpectVersion. A retry with the same nonce succeeds. It is rejected if any policy would become invalid or unsatisfiable.
 type UpdatePolicy struct {
 	Name          string // empty: "default"
-	Create        bool   // there must be none of this name; else there must be one
+	Create        bool   // if set, the policy must not exist; otherwise it must
 	Nonce         metadata.Nonce
 	ExpectVersion uint64
 	Change        Settings
-	Unset         []string // names of settings that are inherited from here on
+	Unset         []string // settings that revert to their inherited values
 }
 
-// PauseTiering stops or resumes uploads, evictions and retention, if nobody has since ExpectVersion. What is so already is a success.
+// PauseTiering pauses or resumes uploads, eviction and retention if TieringVersion is ExpectVersion. It is idempotent.
 type PauseTiering struct {
 	ExpectVersion uint64
 	Paused        bool
 }
 
-// ClaimBucket puts a claim in the place of Last, if that is the newest on record for the bucket. Or it says that the bucket is the SameAs another one, in other words: if
-// nothing is on record for it, the two have one claim from then on. What is so already is a success.
+// ClaimBucket replaces a bucket's claim if the current one is Last. With SameAs, it instead makes an unclaimed URL an alias that shares another's claim. It is idempotent.
 type ClaimBucket struct {
 	URL        string
 	Last, Next tiering.Claim
 	SameAs     string
 }
 
-// MoveBucket makes the URL From mean the place To, while tiering is paused and if TieringVersion is what is expected. KeepClaim: the claim on record for To stands there, not
-// that of From. What is so already is a success.
+// MoveBucket redirects From to To. Tiering must be paused and TieringVersion must match. KeepClaim keeps the claim of To instead of carrying over that of From. It is idempotent.
 type MoveBucket struct {
 	From, To      string
 	ExpectVersion uint64
 	KeepClaim     bool
 }
 
-// DeletePolicy deletes a policy, if the policies are at ExpectVersion. The same nonce again answers success. Who is bound to it is not known here.
+// DeletePolicy deletes a policy if PolicyVersion is ExpectVersion. A retry with the same nonce succeeds. It does not check whether topics use the policy.
 type DeletePolicy struct {
 	Name          string
 	Nonce         metadata.Nonce
@@ -321,25 +306,25 @@ func (*PauseTiering) isCommand()   {}
 func (*ClaimBucket) isCommand()    {}
 func (*MoveBucket) isCommand()     {}
 
-// Outcome is what became of a command.
+// Outcome is the status of an applied command.
 type Outcome uint8
 
-// The outcomes. The numbers stand in Raft results and never change.
+// Outcomes. The values appear in Raft results and must not change.
 const (
 	OutcomeOK              Outcome = 1
 	OutcomeNotFounded      Outcome = 2
-	OutcomeFounded         Outcome = 3 // by someone else
+	OutcomeFounded         Outcome = 3 // with a different nonce
 	OutcomeCloneOrRollback Outcome = 4
 	OutcomeUnknownBroker   Outcome = 5
 	OutcomeStaleBoot       Outcome = 6
 	OutcomeConflict        Outcome = 7
 	OutcomeInvalid         Outcome = 8
 	OutcomeLimit           Outcome = 9
-	OutcomeRemoved         Outcome = 10 // the broker was removed; its id is never taken again
+	OutcomeRemoved         Outcome = 10 // the broker was permanently removed
 	OutcomeUnknownPolicy   Outcome = 11
 )
 
-// Result is what a command answers: a function of the state and the command.
+// Result is the deterministic response to a command.
 type Result struct {
 	Outcome Outcome
 	Already bool

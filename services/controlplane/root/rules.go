@@ -8,8 +8,7 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// rules are the defaults and bounds by which commands are decided. They belong to the cluster's recorded level and not to the build: builds that ran side by side
-// with others would decide one command differently, and their replicas would part.
+// rules holds the defaults and limits that commands are checked against. They depend on the feature level, not on the binary, so that replicas on different versions cannot diverge.
 type rules struct {
 	maxVnodes, maxBrokers, maxRemoved int
 	maxAddresses, maxAddress          int
@@ -24,14 +23,13 @@ type rules struct {
 	maxSegmentMaxBytes   uint64
 	minSegmentMaxAge     time.Duration
 	maxSegmentMaxAge     time.Duration
-	maxRanges            int // 0: no range is split by itself
+	maxRanges            int // 0 disables automatic splits
 
-	foundingFactor int    // the most copies that a new cluster's "default" asks for
+	foundingFactor int    // highest default replication factor of a new cluster
 	builtIn        Policy // what "default" inherits
 }
 
-// byLevel has the rules of each level, from the first on. Those of a level that was released stand for ever: other values are of a new one, and the constants of
-// this package are those of the newest.
+// byLevel holds the rules of each feature level. Released levels must never change. The package's constants match the newest level.
 var byLevel = []rules{levelOne(), levelOne(), levelThree(), levelThree()}
 
 func levelOne() rules {
@@ -54,14 +52,14 @@ func levelThree() rules {
 	return r
 }
 
-// rulesOf are those of a level; of none yet, the first.
+// rulesOf returns the rules of a feature level, treating 0 as the first.
 func rulesOf(level storage.Level) *rules {
 	return &byLevel[min(max(int(level), 1), len(byLevel))-1]
 }
 
 func (s *State) rules() *rules { return rulesOf(s.Level) }
 
-// once reports whether something was allowed at the state's level or at one before: what was recorded then is there.
+// once reports whether a value was valid at the current or any earlier feature level.
 func (s *State) once(allowed func(storage.Level) bool) bool {
 	for l := storage.FirstLevel; l <= max(s.Level, storage.FirstLevel); l++ {
 		if allowed(l) {

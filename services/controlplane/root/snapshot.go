@@ -11,19 +11,19 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// maxSnapshot bounds what Restore reads: every vnode and broker at its bounds, several times over.
+// maxSnapshot limits what Restore reads to several times the largest possible state.
 const maxSnapshot = 256 << 20
 
-// Snapshot is a state that can be written: what Machine.Snapshot prepared.
+// Snapshot is a state captured for serialization.
 type Snapshot struct {
 	st      *State
 	applied storage.Level
 }
 
-// Snapshot prepares a snapshot of the present state, at no cost.
+// Snapshot captures the current state in constant time.
 func (m *Machine) Snapshot() *Snapshot { return &Snapshot{m.st, m.applied} }
 
-// Write writes the snapshot. Equal states write equal bytes.
+// Write serializes the snapshot deterministically.
 func (s *Snapshot) Write(w io.Writer) error {
 	p := &intrav1.RootSnapshot{Level: uint32(max(s.applied, s.st.Level)), ClusterLevel: uint32(s.st.Level),
 		RingVersion: s.st.Ring.Version, TieringPaused: s.st.TieringPaused, TieringVersion: s.st.TieringVersion}
@@ -71,8 +71,7 @@ func (s *Snapshot) Write(w io.Writer) error {
 	return nil
 }
 
-// Restore replaces the machine's state by a snapshot's. On an error the state is as it was and the machine has stopped:
-// storage.ErrNewerFormat, storage.ErrCorrupt, or the reader's error.
+// Restore loads a snapshot. On error the state is unchanged and the machine stops. It returns storage.ErrNewerFormat, storage.ErrCorrupt or the reader's error.
 func (m *Machine) Restore(in io.Reader) error {
 	if m.stopped != nil {
 		return m.stopped
@@ -100,9 +99,9 @@ func read(in io.Reader, understood storage.Level) (*State, storage.Level, error)
 	}
 	level := storage.Level(p.Level)
 	if level > understood {
-		return nil, 0, fmt.Errorf("level %d, this process understands %d: %w", level, understood, storage.ErrNewerFormat)
+		return nil, 0, fmt.Errorf("requires feature level %d, but this version supports %d: %w", level, understood, storage.ErrNewerFormat)
 	}
-	// What a build of this level did not write would be lost.
+	// Unknown fields would be silently dropped.
 	d := decoder{bad: len(p.ProtoReflect().GetUnknown()) > 0 || level == 0 || p.ClusterLevel > p.Level}
 	st := &State{Level: storage.Level(p.ClusterLevel), Ring: Ring{Version: p.RingVersion}, TieringPaused: p.TieringPaused, TieringVersion: p.TieringVersion}
 	if len(p.ClusterId) == 16 && len(p.FoundNonce) == 16 {

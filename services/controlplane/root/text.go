@@ -9,14 +9,14 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// Text is a setting that is set, for where policies are kept as text: off, or a value. Durations are as time.Duration writes them, bytes are a number.
+// Text is the text form of a setting: off, or a value. Durations use time.Duration syntax, and sizes are plain numbers.
 type Text struct {
 	Name string
 	Text string
 	Off  bool
 }
 
-// Texts are the settings that are set, in the order in which people see them.
+// Texts returns the explicit settings in display order.
 func (s Settings) Texts() []Text {
 	var out []Text
 	for _, f := range settings {
@@ -55,7 +55,7 @@ func (s Settings) Texts() []Text {
 	return out
 }
 
-// ParseSettings reads what Texts wrote. storage.ErrInvalid names the first that is none; one that this build does not know is one.
+// ParseSettings parses the output of Texts. It returns storage.ErrInvalid for the first malformed or unknown setting.
 func ParseSettings(texts []Text) (s Settings, err error) {
 	for _, t := range texts {
 		i := settingIndex(t.Name)

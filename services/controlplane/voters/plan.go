@@ -9,29 +9,28 @@ import (
 
 // What the next change of a group waits for.
 const (
-	waitsOneMore = "one more broker that answers"
-	waitsTwoMore = "two more brokers that answer"
+	waitsOneMore = "one more live broker"
+	waitsTwoMore = "two more live brokers"
 	waitsVoter   = "a voter that is down"
-	waitsFree    = "the segments on a broker that leaves"
-	waitsHeir    = "another broker that answers, to take over the vote"
+	waitsFree    = "segments to move off a decommissioning broker"
+	waitsHeir    = "another live broker to take over the vote"
 	waitsLevel   = "the cluster's level: raise it with `malachi cluster level 2` once all brokers run this version"
 )
 
-// look is a group as its leader sees it.
+// look classifies a group's members for planning.
 type look struct {
 	Sight
 	Members
 	brokers map[storage.BrokerID]Broker
-	able    []Replica // followers that may be given a vote, the oldest first
-	good    []Replica // voters that are to stay, the oldest first
-	going   []Replica // the other voters, the dead ones first
-	heirs   []Replica // good voters that run
-	barred  bool      // a broker that stays can't follow below the level of numbers
-	three   bool      // as many brokers stay as should vote
+	able    []Replica // non-voters that can be promoted, oldest first
+	good    []Replica // voters to keep, oldest first
+	going   []Replica // voters to remove, dead ones first
+	heirs   []Replica // voters to keep that are running
+	barred  bool      // a remaining broker cannot rejoin at this feature level
+	three   bool      // enough brokers remain for Wanted voters
 }
 
-// Plan is the next change of a group that s.Leader leads, or what it waits for. After each change, and between any two, the group has a quorum of
-// voters that run if it had one before; where three vote, it also bears the failure of any one that it bore before.
+// Plan returns the next membership change of a group, or what it is waiting for. No change loses a live quorum, and a group of three voters keeps tolerating any single failure that it tolerated before.
 func Plan(m Members, s Sight) (Change, string) {
 	l := newLook(m, s)
 	if ch, ok := l.followers(); ok {
@@ -75,7 +74,7 @@ func newLook(m Members, s Sight) *look {
 	return l
 }
 
-// sorted are replicas by the age of their brokers.
+// sorted sorts replicas by broker age.
 func (l *look) sorted(rs []Replica) []Replica {
 	rs = slices.Clone(rs)
 	slices.SortFunc(rs, func(a, b Replica) int {
@@ -86,19 +85,19 @@ func (l *look) sorted(rs []Replica) []Replica {
 	return rs
 }
 
-// out reports whether a replica is to go by what is recorded: its broker was removed, or never runs this number again.
+// out reports whether a replica's broker was removed or its number retired.
 func (l *look) out(r Replica) bool {
 	b, known := l.brokers[r.Broker]
 	return known && r.Number < b.Least || !known && l.Removed(r.Broker)
 }
 
-// followers lets every broker follow the group until it needs it no more.
+// followers keeps a replica on every broker that needs the group.
 func (l *look) followers() (Change, bool) {
 	for _, b := range l.Brokers {
 		if _, there := l.Find(b.ID); there || b.Leaving && b.Free {
 			continue
 		}
-		// Below the level of numbers, leaders of an older build would take a higher one for a replica that was given up.
+		// Without per-group numbers, an older leader would treat a higher number as retired.
 		if n := l.Number(b.ID, b.Least); n <= MaxNumber && (l.Numbered || n == b.Least) {
 			return Change{Follow, Replica{b.ID, n}}, true
 		}
@@ -112,7 +111,7 @@ func (l *look) followers() (Change, bool) {
 	return Change{}, false
 }
 
-// spare is how many voters may fail beyond those that are down, if these voted; negative: there is no quorum.
+// spare returns how many more of these voters may fail. It is negative without a quorum.
 func (l *look) spare(voters []Replica) int {
 	n := -quorum(len(voters))
 	for _, r := range voters {
@@ -129,29 +128,29 @@ func (l *look) without(r Replica) []Replica {
 	return slices.DeleteFunc(slices.Clone(l.Voters), func(o Replica) bool { return o == r })
 }
 
-// stays reports whether the broker of a replica is to remain in the cluster with it.
+// stays reports whether a replica and its broker remain in the cluster.
 func (l *look) stays(r Replica) bool {
 	b, known := l.brokers[r.Broker]
 	return known && !b.Leaving && r.Number >= b.Least
 }
 
-// take takes a voter out; the leader hands over first.
+// take removes a voter, transferring leadership first if needed.
 func (l *look) take(r Replica, heirs []Replica) (Change, string) {
 	b, known := l.brokers[r.Broker]
 	switch {
 	case r == l.Leader:
 		return Change{Transfer, heirs[0]}, ""
 	case !l.Numbered && known && !b.Free && l.Runs(r) && !l.stays(r) && r.Number >= b.Least:
-		return Change{}, waitsFree // it could not follow on, and needs the group until all is moved
+		return Change{}, waitsFree // it could not rejoin, and needs the group until its data has moved
 	case !l.Numbered && (l.stays(r) || known && r.Number >= b.Least && b.Fixed && l.Runs(r)):
-		return Change{}, waitsLevel // it would come back under a number that leaders of an older build don't know
+		return Change{}, waitsLevel // it would rejoin with a number that older leaders do not know
 	}
 	return Change{Remove, r}, ""
 }
 
-// voters gives and takes votes.
+// voters plans promotions and voter removals.
 func (l *look) voters() (Change, string) {
-	// A dead voter goes before its replacement comes: the group then never needs the newcomer, which may fail in turn.
+	// Remove a dead voter before adding its replacement, so that the quorum never depends on the new one.
 	for _, r := range l.going {
 		if !l.Runs(r) && len(l.Voters) > 2 && (len(l.able) > 0 || !l.three) {
 			return l.take(r, l.heirs)
@@ -165,15 +164,15 @@ func (l *look) voters() (Change, string) {
 	return l.towardsOne()
 }
 
-// towardsThree makes a group vote with three, as there are brokers for it. Not done: it has two voters and no third, and is to go back to one.
+// towardsThree moves a group toward three voters. It reports not done if there are two and no third, so the group should shrink to one.
 func (l *look) towardsThree() (ch Change, waits string, done bool) {
-	bears := 1 // more failures than there are, after each step
+	bears := 1 // additional failures to tolerate after each step
 	if !l.three {
 		bears = 0
 	}
 	enough := len(l.good) >= Wanted || !l.three
 	if enough && len(l.heirs) > 0 {
-		for _, r := range l.going { // a live one goes after its replacement came
+		for _, r := range l.going { // remove a live voter only after adding its replacement
 			if l.spare(l.without(r)) >= bears {
 				ch, waits = l.take(r, l.heirs)
 				return ch, waits, true
@@ -186,7 +185,7 @@ func (l *look) towardsThree() (ch Change, waits string, done bool) {
 		return ch, waitsVoter, true
 	case enough:
 		return ch, "", true
-	case len(l.Voters) == 1 && len(l.able) < 2: // from one to three in one go, or not at all
+	case len(l.Voters) == 1 && len(l.able) < 2: // do not get stuck at two voters
 		if len(l.able) == 0 {
 			return ch, waitsTwoMore, true
 		}
@@ -204,7 +203,7 @@ func (l *look) towardsThree() (ch Change, waits string, done bool) {
 	return ch, "", false
 }
 
-// next is the follower that is to vote next.
+// next picks the next non-voter to promote.
 func (l *look) next() (Replica, bool) {
 	if len(l.able) == 0 {
 		return Replica{}, false
@@ -225,30 +224,30 @@ func (l *look) next() (Replica, bool) {
 	return l.able[0], true
 }
 
-// towardsOne leaves the only vote to the oldest broker that answers: the same one in all groups, so that the loss of any other costs nothing.
+// towardsOne makes the oldest live broker the only voter. All groups pick the same one, so any other broker can fail.
 func (l *look) towardsOne() (Change, string) {
 	if len(l.able) > 0 {
 		first := l.able[0]
 		older := len(l.Voters) == 1 && l.sorted([]Replica{first, l.Voters[0]})[0] == first
 		if (len(l.good) == 0 || older) && (len(l.Voters) == 1 || l.spare(l.with(first)) >= 1) {
 			if !l.Numbered && len(l.Voters) == 1 && len(l.good) > 0 {
-				return Change{}, "" // it could not give the vote back
+				return Change{}, "" // it could not be demoted later
 			}
 			return Change{Promote, first}, ""
 		}
 	}
-	// One that leaves keeps the vote until another one can take it.
+	// A decommissioning broker votes until it can be replaced.
 	keepers := l.heirs
 	if len(keepers) == 0 {
 		keepers = slices.DeleteFunc(l.sorted(l.Voters), func(r Replica) bool { return !l.Runs(r) })
 	}
 	if len(keepers) == 0 {
-		return Change{}, waitsVoter // the leader at least runs: it has not answered itself yet
+		return Change{}, waitsVoter // the leader is running but has not probed itself yet
 	}
 	keeper := keepers[0]
 	rest := l.without(keeper)
 	if !l.Numbered && slices.ContainsFunc(rest, l.stays) {
-		return Change{}, waitsLevel // one of two would be left with its vote: not before it can be taken, too
+		return Change{}, waitsLevel // wait until both extra voters can be removed
 	}
 	slices.SortStableFunc(rest, func(a, b Replica) int { // the dead ones first
 		return map[bool]int{true: 1}[l.Runs(a)] - map[bool]int{true: 1}[l.Runs(b)]

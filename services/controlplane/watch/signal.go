@@ -6,13 +6,13 @@ import (
 	"github.com/malachilog/malachi/internal/tasks"
 )
 
-// Signal wakes whoever waits for something to change. The zero Signal is ready for use.
+// Signal broadcasts change notifications. The zero value is ready to use.
 type Signal struct {
 	mu      sync.Mutex
 	waiters map[chan struct{}]struct{}
 }
 
-// Wait returns a channel that has a token after each Fire until done is called.
+// Wait returns a channel that receives after each Fire, until done is called.
 func (s *Signal) Wait() (ch chan struct{}, done func()) {
 	ch = make(chan struct{}, 1)
 	s.mu.Lock()
@@ -28,7 +28,7 @@ func (s *Signal) Wait() (ch chan struct{}, done func()) {
 	}
 }
 
-// Fire wakes all who wait.
+// Fire wakes all waiters.
 func (s *Signal) Fire() {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -1,4 +1,4 @@
-// Package watch tells loops and callers which topics have changed. Its locks are never held over I/O, nor over a callback; it starts no goroutine.
+// Package watch delivers topic change notifications. It starts no goroutines and holds no lock during I/O or callbacks.
 package watch
 
 import (
@@ -10,18 +10,17 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// maxPending bounds what a Watcher collects; beyond it says All.
+// maxPending is the number of pending topics above which a Watcher reports All.
 const maxPending = 4096
 
 // Changes is what changed since the last Take.
 type Changes struct {
-	// All: look at everything (first Take, too many changes, a snapshot, a new leader).
+	// All means that any topic may have changed: on the first Take, or after an overflow, snapshot or leader change.
 	All    bool
-	Topics []storage.TopicUID // unless All; in no order, each once
+	Topics []storage.TopicUID // unordered and distinct; unused if All is set
 }
 
-// Watcher collects which topics changed until they are taken, so that a slow loop sees each once and no change is lost. Take is for
-// one goroutine.
+// Watcher coalesces topic changes, so a slow consumer misses none. Only one goroutine may call Take.
 type Watcher struct {
 	of *Hub
 	ch chan struct{}
@@ -31,14 +30,14 @@ type Watcher struct {
 	topics map[storage.TopicUID]struct{}
 }
 
-// Hub is where changes come in: its Watchers hear of all topics, its waiters of one. The zero Hub is ready for use.
+// Hub distributes changes to Watchers and per-topic waiters. The zero value is ready to use.
 type Hub struct {
 	mu      sync.Mutex
 	loops   map[*Watcher]struct{}
 	waiters map[storage.TopicUID]map[chan struct{}]struct{}
 }
 
-// Watch begins to collect changes. The first Take says All. Close it when done.
+// Watch starts collecting changes. The first Take reports All. The caller must close the Watcher.
 func (h *Hub) Watch() *Watcher {
 	w := &Watcher{of: h, ch: make(chan struct{}, 1), all: true}
 	tasks.Notify(w.ch)
@@ -51,7 +50,7 @@ func (h *Hub) Watch() *Watcher {
 	return w
 }
 
-// C has a token while there is something to Take.
+// C returns a channel that is ready when there are changes to Take.
 func (w *Watcher) C() <-chan struct{} { return w.ch }
 
 // Take returns what changed since the last Take. The local view holds those changes already.
@@ -90,7 +89,7 @@ func (w *Watcher) add(uids []storage.TopicUID, all bool) {
 	tasks.Notify(w.ch)
 }
 
-// Publish wakes whoever waits for these topics. The view that holds the changes must have been stored.
+// Publish announces changes to topics. The updated view must already be stored.
 func (h *Hub) Publish(uids []storage.TopicUID) {
 	if len(uids) == 0 {
 		return
@@ -107,7 +106,7 @@ func (h *Hub) Publish(uids []storage.TopicUID) {
 	}
 }
 
-// PublishAll wakes everybody.
+// PublishAll wakes all watchers and waiters.
 func (h *Hub) PublishAll() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -121,7 +120,7 @@ func (h *Hub) PublishAll() {
 	}
 }
 
-// Wait returns a channel that has a token after each change of the topic until done is called.
+// Wait returns a channel that receives after each change of the topic, until done is called.
 func (h *Hub) Wait(uid storage.TopicUID) (ch chan struct{}, done func()) {
 	ch = make(chan struct{}, 1)
 	h.mu.Lock()
