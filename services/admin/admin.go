@@ -306,7 +306,7 @@ func (s *Service) segmentOf(t *metadata.Topic, seg *metadata.Segment, committed 
 		}
 		return out
 	}
-	if out.CopiesWanted = int32(seg.WantedCopies(wanted)); seg.DeleteTime() != 0 {
+	if out.CopiesWanted = int32(seg.WantedReplicas(wanted)); seg.DeleteTime() != 0 {
 		out.CopiesWanted = 0
 	}
 	end, bytes := uint64(seg.End), seg.DataBytes

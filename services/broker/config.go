@@ -197,7 +197,7 @@ func (c Config) Validate() error {
 	if c.DrainGrace < 0 {
 		fault("drain_grace %v is negative", c.DrainGrace)
 	}
-	for _, text := range root.SegmentFaults(cmp.Or(uint64(c.SegmentMaxBytes), root.DefaultSegmentMaxBytes), cmp.Or(c.SegmentMaxAge, root.DefaultSegmentMaxAge)) {
+	for _, text := range root.ValidateSegmentLimits(cmp.Or(uint64(c.SegmentMaxBytes), root.DefaultSegmentMaxBytes), cmp.Or(c.SegmentMaxAge, root.DefaultSegmentMaxAge)) {
 		fault("%s", text) // the bootstrap would reject the policy "default"
 	}
 	file, all := c.journalFileBytes(), cmp.Or(c.JournalMaxBytes, 1<<30)

@@ -97,7 +97,7 @@ func (c Brokers) admitBroker(ctx context.Context, req AdmitRequest) (Admission, 
 
 // addToRoot adds a broker to the root group if necessary. The reconciler would too, but this lets the broker start immediately.
 func (c Brokers) addToRoot(ctx context.Context, b root.Broker) error {
-	ctx, cancel := c.core.host.Bounded(ctx)
+	ctx, cancel := c.core.host.WithCommandTimeout(ctx)
 	defer cancel()
 	for {
 		err := c.core.checkRunning()

@@ -84,7 +84,7 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps) (*ControlPlan
 		return nil, fmt.Errorf("open control plane: %w", err)
 	}
 	// Check the directory's owner and feature level before writing anything.
-	fresh, err := raft.InspectFolder(c.cfg.Dir, id.raftIdentity(), c.deps.Level)
+	fresh, err := raft.InspectDir(c.cfg.Dir, id.raftIdentity(), c.deps.Level)
 	if err != nil {
 		return nil, fmt.Errorf("open control plane: %w", err)
 	}
@@ -184,7 +184,7 @@ func (c *Core) Run(ctx context.Context) error {
 		return nil
 	})
 	g.Go(func() error {
-		c.host.Room.Run(ctx)
+		c.host.Reserve.Run(ctx)
 		return nil
 	})
 	g.Go(func() error {

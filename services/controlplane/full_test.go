@@ -55,7 +55,7 @@ func TestFullDisk(t *testing.T) {
 	n := newNode(t)
 	n.cfg.Dir, n.cfg.Vnodes, n.cfg.CommandTimeout, n.cfg.SnapshotEntries = filepath.Join(disk, "raft"), 1, 2*time.Second, 1_000_000
 	c := n.start()
-	if err := c.host.Room.Fill(); err != nil {
+	if err := c.host.Reserve.Fill(); err != nil {
 		t.Fatal(err)
 	}
 	n.create(c, "orders")
@@ -71,7 +71,7 @@ func TestFullDisk(t *testing.T) {
 		return err
 	}
 	met := 0
-	for ; !c.host.Room.Short(); met++ { // the library has space of its own left
+	for ; !c.host.Reserve.IsLow(); met++ { // the library has space of its own left
 		if err := write(met); err != nil {
 			t.Fatalf("update %d: %v", met, err)
 		}
@@ -115,7 +115,7 @@ func TestFullDisk(t *testing.T) {
 	if err != nil {
 		t.Fatalf("there is space again, and still: %v", err)
 	}
-	if err := c.host.Room.Fill(); err != nil || c.host.Room.Short() {
+	if err := c.host.Reserve.Fill(); err != nil || c.host.Reserve.IsLow() {
 		t.Errorf("no room is kept any more: %v", err)
 	}
 	n.create(c, "new")

@@ -42,7 +42,7 @@ func (c Policies) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.Policy
 				return nil, err
 			}
 		}
-		_, res := st.Try(cmd) // a log entry cannot encode out-of-range values
+		_, res := st.DryRun(cmd) // a log entry cannot encode out-of-range values
 		return cmd, rootError(res)
 	})
 	if err != nil {
@@ -61,7 +61,7 @@ func (c Policies) PreviewPolicy(ctx context.Context, u PolicyUpdate) (now, next 
 	if err == nil {
 		var res root.Result
 		cmd.ExpectVersion = now.PolicyVersion
-		next, res = now.Try(cmd)
+		next, res = now.DryRun(cmd)
 		err = rootError(res)
 	}
 	if err != nil {
@@ -88,7 +88,7 @@ func (c Policies) DeletePolicy(ctx context.Context, name string, expect uint64) 
 
 // changePolicies proposes a change of one policy, which must be at version expect unless that is 0. The command is always conditional on the global policy version, so that a delayed proposal cannot undo a newer change.
 func (c Policies) changePolicies(ctx context.Context, name string, expect uint64, command func(*root.State) (root.Command, error)) error {
-	ctx, cancel := c.core.host.Bounded(ctx)
+	ctx, cancel := c.core.host.WithCommandTimeout(ctx)
 	defer cancel()
 	for {
 		st, err := c.core.readRoot(ctx)

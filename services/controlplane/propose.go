@@ -89,7 +89,7 @@ func rootError(res root.Result) error {
 	switch res.Outcome {
 	case root.OutcomeOK:
 		return nil
-	case root.OutcomeCloneOrRollback, root.OutcomeStaleBoot, root.OutcomeUnknownBroker, root.OutcomeFounded, root.OutcomeNotFounded,
+	case root.OutcomeCloneOrRollback, root.OutcomeStaleBoot, root.OutcomeUnknownBroker, root.OutcomeAlreadyBootstrapped, root.OutcomeNotBootstrapped,
 		root.OutcomeRemoved:
 		kind = storage.ErrDataDirRefused
 	case root.OutcomeUnknownPolicy:

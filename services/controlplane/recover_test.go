@@ -87,7 +87,7 @@ func TestRecover(t *testing.T) {
 	cl.settled(3, 0)
 	topics["three"] = cl.nodes[2].create("three").UID
 	cl.agree(topics)
-	if st := left.cp.CachedState(); !st.WasGivenUp(dead[0].id) || !st.WasGivenUp(dead[1].id) || len(st.Brokers) != 3 {
+	if st := left.cp.CachedState(); !st.WasDeclaredLost(dead[0].id) || !st.WasDeclaredLost(dead[1].id) || len(st.Brokers) != 3 {
 		t.Fatalf("%+v", st.Brokers)
 	}
 }

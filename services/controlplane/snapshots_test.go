@@ -89,7 +89,7 @@ func TestRecoverAQuietFolder(t *testing.T) {
 	left.kill()
 	left.moved()
 	cl.start(left)
-	within(t, 20*time.Second, func() bool { return left.cp.host.SnapshotAt(raft.VnodeShard) == "" }, func() string { return "no new snapshot" })
+	within(t, 20*time.Second, func() bool { return left.cp.host.MovedSnapshotPath(raft.VnodeShard) == "" }, func() string { return "cannot snapshot" })
 	left.kill() // before the others: no new leader, no new entry
 	for _, p := range cl.nodes {
 		p.kill()

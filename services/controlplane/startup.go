@@ -26,7 +26,7 @@ func (c *Core) openRoot(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("read root: %w", err)
 	}
-	if !st.Founded() {
+	if !st.Bootstrapped() {
 		if st, err = c.bootstrapCluster(ctx); err != nil {
 			return err
 		}
@@ -143,7 +143,7 @@ func (c *Core) becomeReady(ctx context.Context) error {
 	if err := c.host.Numbers.Complete(); err != nil {
 		return err
 	}
-	if err := c.host.DropOld(); err != nil {
+	if err := c.host.DeleteRemovedReplicas(); err != nil {
 		return err
 	}
 	return c.applyRoot(ctx, &root.BrokerReady{ID: c.id.Broker, Boot: storage.Boot(c.boot.Load()), Generation: b.Generation})

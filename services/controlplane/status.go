@@ -40,7 +40,7 @@ type VnodeStatus struct {
 func (c *Core) Status() Status {
 	st := c.root.state.Load()
 	s := Status{Cluster: st.Cluster, Level: st.Level, RingVersion: st.Ring.Version, RaftAddress: c.host.Address,
-		Boot: storage.Boot(c.boot.Load()), Err: c.checkRunning(), Full: c.host.Room.Short()}
+		Boot: storage.Boot(c.boot.Load()), Err: c.checkRunning(), Full: c.host.Reserve.IsLow()}
 	for _, r := range c.routes.Load().vnodes {
 		leader := r.leader.Load()
 		v := VnodeStatus{Vnode: r.vnode, Local: r.started.Load(), Leader: c.isLocalReplica(leader), HasLeader: leader != 0 && !r.stale.Load(),

@@ -24,10 +24,10 @@ func (c Tiering) Tier(ctx context.Context, cmd metadata.TierCommand) (*metadata.
 	return res.Segment, nil
 }
 
-// Condemned returns why and since when the metadata marks a name for deletion, or "". A stale cache can miss a mark, but never invents one.
-func (c Tiering) Condemned(n metadata.Name) (why string, since storage.Time) {
+// ObsoleteReason returns why and since when the metadata marks a name for deletion, or "". A stale cache can miss a mark, but never invents one.
+func (c Tiering) ObsoleteReason(n metadata.Name) (why string, since storage.Time) {
 	for _, r := range c.core.routes.Load().vnodes {
-		if why, since = r.view.Load().Condemned(n); why != "" {
+		if why, since = r.view.Load().ObsoleteReason(n); why != "" {
 			return why, since
 		}
 	}

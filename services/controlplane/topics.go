@@ -82,7 +82,7 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 func (c Topics) claimName(
 	ctx context.Context, name string, nonce metadata.Nonce, cmd metadata.Command,
 ) (*metadata.Topic, error) {
-	ctx, cancel := c.core.host.Bounded(ctx)
+	ctx, cancel := c.core.host.WithCommandTimeout(ctx)
 	defer cancel()
 	view, holder, err := c.core.readTopic(ctx, name)
 	if err != nil && !errors.Is(err, storage.ErrTopicNotFound) {
@@ -119,7 +119,7 @@ func (c Topics) claimName(
 
 // checkDiskSpace rejects new topics while the Raft log's disk is full. The reserve is for existing topics and for deletions.
 func (c Topics) checkDiskSpace() error {
-	if c.core.host.Room.Short() {
+	if c.core.host.Reserve.IsLow() {
 		return fmt.Errorf("no disk space for new metadata: %w", storage.ErrDiskFull)
 	}
 	return nil
@@ -179,7 +179,7 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 	if u.Labels == nil && u.DeletionProtection == nil && u.Policy == nil {
 		return nil, fmt.Errorf("nothing to change: %w", storage.ErrInvalid)
 	}
-	ctx, cancel := c.core.host.Bounded(ctx)
+	ctx, cancel := c.core.host.WithCommandTimeout(ctx)
 	defer cancel()
 	if u.Policy != nil {
 		name, err := c.resolvePolicyName(ctx, *u.Policy)

@@ -39,7 +39,7 @@ func (c *Coordinator) NextPolicy(r *metadata.Range) (root.Policy, error) {
 	if last == nil {
 		return root.Policy{}, fmt.Errorf("POLICY_UNRESOLVED: topic %s is bound to policy %s: %w", t.Name, t.Policy, storage.ErrPolicyUnresolved)
 	}
-	return policy.Like(int(last.ReplicationFactor), int(last.Quorum)), nil
+	return policy.WithReplication(int(last.ReplicationFactor), int(last.Quorum)), nil
 }
 
 // refreshCache brings the cached root state and topic up to date.

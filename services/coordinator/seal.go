@@ -174,7 +174,7 @@ func (p *sealRun) releaseSlot() {
 func (c *Coordinator) listLostReplicas(seg *metadata.Segment) (gone []storage.BrokerID) {
 	st := c.deps.ControlPlane.CachedState()
 	for _, b := range seg.Replicas {
-		if st.WasGivenUp(b) {
+		if st.WasDeclaredLost(b) {
 			gone = append(gone, b)
 		}
 	}

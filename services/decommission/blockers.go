@@ -92,7 +92,7 @@ func countUnplaceable(id storage.BrokerID, topics []*metadata.Topic, brokers []p
 				n++
 			}
 			for _, seg := range rng.Closed {
-				if seg.HasData() && slices.Contains(seg.Replicas, id) && seg.WantedCopies(copies(t)) > able {
+				if seg.HasData() && slices.Contains(seg.Replicas, id) && seg.WantedReplicas(copies(t)) > able {
 					n++
 				}
 			}

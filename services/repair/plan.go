@@ -117,7 +117,7 @@ func (s *Service) planReplicaChange(t *metadata.Topic, seg *metadata.Segment, br
 		}
 		return nil
 	}
-	wanted := seg.WantedCopies(policy.ReplicationFactor)
+	wanted := seg.WantedReplicas(policy.ReplicationFactor)
 	choose := func(n int) []storage.BrokerID {
 		set, err := placement.Choose(placement.KeyOfSegment(seg.ID), brokers, n, placement.Rules{
 			SpreadBy: policy.SpreadBy, MinDomains: policy.MinDomains, Keep: slices.Concat(stay, seg.Incoming()),
@@ -183,7 +183,7 @@ func (s *Service) verifyOtherReplicas(ctx context.Context, seg *metadata.Segment
 	}
 	stay, _ := s.partitionReplicas(seg)
 	stay = slices.DeleteFunc(stay, func(b storage.BrokerID) bool { return b == cmd.Broker })
-	wanted := seg.WantedCopies(cmd.Wanted)
+	wanted := seg.WantedReplicas(cmd.Wanted)
 	if len(stay) < wanted {
 		return false
 	}
@@ -237,7 +237,7 @@ func (s *Service) CountUnderReplicated(ledOnly bool) (sum UnderReplication) {
 	for t, seg := range upkeep.Sealed(s.listTopics(ledOnly)) {
 		_, size, _ := seg.Remaining()
 		there, _ := placement.CountAvailable(seg.Replicas, brokers)
-		if short := seg.WantedCopies(s.effectivePolicy(t, seg, 0).ReplicationFactor) - there; short > 0 && seg.DeleteTime() == 0 {
+		if short := seg.WantedReplicas(s.effectivePolicy(t, seg, 0).ReplicationFactor) - there; short > 0 && seg.DeleteTime() == 0 {
 			sum.Segments++
 			sum.Missing += int64(short) * int64(size)
 		}

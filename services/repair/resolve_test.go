@@ -106,7 +106,7 @@ func TestAnObjectCountsBeforeALossIsRecorded(t *testing.T) {
 		if _, err := c.Resolve(t.Context(), seg.ID, offset(6), false); err != nil {
 			t.Fatal(err)
 		}
-		if now := w.Segment(seg.ID); !now.Outdated() || now.WantedCopies(3) != 3 {
+		if now := w.Segment(seg.ID); !now.Outdated() || now.WantedReplicas(3) != 3 {
 			t.Errorf("what is left is not brought to a disk again: %+v", now)
 		}
 	})

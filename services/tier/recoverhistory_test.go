@@ -97,7 +97,7 @@ func (w *world) loseAndRecover(rng *rand.Rand, timeline storage.Timeline) {
 	w.startAll()
 	pass(time.Minute)
 	for _, was := range flushed {
-		if why, _ := lost.Condemned(metadata.Name{Segment: was.ID}); why != "" || was.Object == nil {
+		if why, _ := lost.ObsoleteReason(metadata.Name{Segment: was.ID}); why != "" || was.Object == nil {
 			continue
 		}
 		seg := w.record(was.ID.Range.Topic).Segment(was.ID)

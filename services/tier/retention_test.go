@@ -101,7 +101,7 @@ func TestManifestWritesAreRateLimited(t *testing.T) {
 func TestExpiredSegmentsDoNotBlockWrites(t *testing.T) {
 	inv.Covers(t, "INV-T17")
 	bubble(t, func(t *testing.T, w *world) {
-		most := metadata.MostSegments(w.root.Level)
+		most := metadata.MaxSegmentsAt(w.root.Level)
 		uid := storage.TopicUID{1}
 		from := &metadata.Range{ID: storage.RangeID{Topic: uid}, State: metadata.RangeSealed, NextSegment: uint32(most), SealedEnd: storage.End(most)}
 		lies := &metadata.Place{Bucket: "mem:/", Origin: &metadata.Origin{Cluster: storage.ClusterID{4}, Topic: uid}}

@@ -124,19 +124,19 @@ func TestEvictionRequiresRecordedObject(t *testing.T) {
 		old, newest := w.seal(topic, 0, 2, brokerA, brokerB), w.seal(topic, 0, 2, brokerA, brokerB)
 		w.startAll()
 		pass(2 * time.Hour)
-		if w.record(topic.UID).Segment(old.ID).WantedCopies(2) != 2 {
+		if w.record(topic.UID).Segment(old.ID).WantedReplicas(2) != 2 {
 			t.Fatal("copies of a segment that is in no bucket are not wanted any more")
 		}
 		w.store.Heal()
 		w.await("all in the bucket", w.tiered)
 		pass(time.Minute)
-		if now := w.record(topic.UID); now.Segment(old.ID).WantedCopies(2) != 0 || now.Segment(newest.ID).WantedCopies(2) != 0 {
+		if now := w.record(topic.UID); now.Segment(old.ID).WantedReplicas(2) != 0 || now.Segment(newest.ID).WantedReplicas(2) != 0 {
 			t.Error("copies are still wanted") // two hours have passed since the seal: no producer needs them
 		}
 		next := w.seal(topic, 0, 2, brokerA, brokerB)
 		w.await("all in the bucket", w.tiered)
 		pass(time.Minute)
-		if w.record(topic.UID).Segment(next.ID).WantedCopies(2) != 2 {
+		if w.record(topic.UID).Segment(next.ID).WantedReplicas(2) != 2 {
 			t.Error("the newest segment of its range was evicted before the producers' sequences in it have expired")
 		}
 	})

@@ -390,7 +390,7 @@ func (w *world) MoveBucket(_ context.Context, c root.MoveBucket) error { return 
 func (w *world) try(cmd root.Command) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	next, res := w.root.Try(cmd)
+	next, res := w.root.DryRun(cmd)
 	if res.Outcome != root.OutcomeOK {
 		return fmt.Errorf("%s: %w", res.Detail, storage.ErrConflict)
 	}
@@ -448,7 +448,9 @@ func (w *world) ImportTopic(_ context.Context, t *metadata.Topic, ranges []*meta
 	return w.record(t.UID), err
 }
 
-func (w *world) Condemned(n metadata.Name) (string, storage.Time) { return w.view().Condemned(n) }
+func (w *world) ObsoleteReason(n metadata.Name) (string, storage.Time) {
+	return w.view().ObsoleteReason(n)
+}
 
 func (b *broker) OpenSealed(id storage.SegmentID) (io.ReaderAt, int64, func(), error) {
 	b.mu.Lock()

@@ -23,14 +23,14 @@ import (
 const (
 	// Bytes is the size of the reserve file, enough for hours of background metadata writes.
 	Bytes = 16 << 20
-	// piece is how much space is released for a failed write.
-	piece = 1 << 20
-	// lookEvery is the interval for refilling the reserve and retrying blocked writes.
-	lookEvery = time.Second
+	// releaseBytes is how much space is released for a failed write.
+	releaseBytes = 1 << 20
+	// retryInterval is the interval for refilling the reserve and retrying blocked writes.
+	retryInterval = time.Second
 )
 
-// Room is the reserved space of one directory.
-type Room struct {
+// Reserve is the reserved space of one directory.
+type Reserve struct {
 	path  string
 	spare datadir.Spare
 	log   *slog.Logger
@@ -44,37 +44,37 @@ type Room struct {
 }
 
 // Open protects dragonboat's writes under path until Close, reusing any existing reserve file. On a full disk it releases some space immediately, because startup writes are not retried.
-func Open(path string, folder vfs.FS, log *slog.Logger) (*Room, error) {
+func Open(path string, folder vfs.FS, log *slog.Logger) (*Reserve, error) {
 	path, err := filepath.Abs(path)
 	if err != nil {
 		return nil, fmt.Errorf("stat the reserve file: %w", err)
 	}
-	r := &Room{path: path, spare: datadir.Spare{FS: folder, Name: "SPARE", Bytes: Bytes}, log: log, stuck: make(chan struct{})}
+	r := &Reserve{path: path, spare: datadir.Spare{FS: folder, Name: "SPARE", Bytes: Bytes}, log: log, stuck: make(chan struct{})}
 	if r.left, err = r.spare.Remaining(); err != nil {
 		return nil, err
 	}
 	r.short = r.left > 0 && r.left < Bytes
-	if free, _, err := folder.Space("."); err == nil && free < piece && r.left > 0 {
-		r.give()
+	if free, _, err := folder.Space("."); err == nil && free < releaseBytes && r.left > 0 {
+		r.release()
 	}
 	install()
-	rooms.Store(path, r)
+	reserves.Store(path, r)
 	return r, nil
 }
 
 // Close stops protecting writes. Dragonboat must already be closed.
-func (r *Room) Close() { rooms.CompareAndDelete(r.path, r) }
+func (r *Reserve) Close() { reserves.CompareAndDelete(r.path, r) }
 
-// Short reports whether only reserved space is left, so no new work should start.
-func (r *Room) Short() bool {
+// IsLow reports whether only reserved space is left, so no new work should start.
+func (r *Reserve) IsLow() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.short
 }
 
 // Run refills the reserve periodically until ctx ends.
-func (r *Room) Run(ctx context.Context) {
-	tick := time.NewTicker(lookEvery)
+func (r *Reserve) Run(ctx context.Context) {
+	tick := time.NewTicker(retryInterval)
 	defer tick.Stop()
 	for failed := false; ; {
 		err := r.Fill()
@@ -91,7 +91,7 @@ func (r *Room) Run(ctx context.Context) {
 }
 
 // Fill refills the reserve if four times its size is free.
-func (r *Room) Fill() error {
+func (r *Reserve) Fill() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.left == Bytes {
@@ -105,8 +105,8 @@ func (r *Room) Fill() error {
 	return err
 }
 
-// give frees part of the reserve for a failed write, or waits if none is left.
-func (r *Room) give() {
+// release frees part of the reserve for a failed write, or waits if none is left.
+func (r *Reserve) release() {
 	r.mu.Lock()
 	if !r.short {
 		r.short = true
@@ -114,21 +114,21 @@ func (r *Room) give() {
 	}
 	if r.left > 0 {
 		defer r.mu.Unlock()
-		r.left = max(0, r.left-piece)
+		r.left = max(0, r.left-releaseBytes)
 		if err := r.spare.Shrink(r.left); err != nil {
 			r.log.Warn("cannot shrink the reserve file", "error", err)
 		}
 		return
 	}
 	r.mu.Unlock()
-	r.pause(lookEvery)
+	r.pause(retryInterval)
 }
 
 // pause waits before a blocked write is retried.
-func (r *Room) pause(d time.Duration) {
+func (r *Reserve) pause(d time.Duration) {
 	r.mu.Lock()
 	r.waiting++
-	r.endStuck()
+	r.signalIfStuck()
 	r.mu.Unlock()
 	<-time.After(d)
 	r.mu.Lock()
@@ -136,15 +136,15 @@ func (r *Room) pause(d time.Duration) {
 	r.mu.Unlock()
 }
 
-// End signals that dragonboat is closing.
-func (r *Room) End() {
+// BeginShutdown signals that dragonboat is closing.
+func (r *Reserve) BeginShutdown() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.ending = true
-	r.endStuck()
+	r.signalIfStuck()
 }
 
-func (r *Room) endStuck() {
+func (r *Reserve) signalIfStuck() {
 	if r.ending && r.waiting > 0 {
 		select {
 		case <-r.stuck:
@@ -155,17 +155,17 @@ func (r *Room) endStuck() {
 }
 
 // Stuck returns a channel that is closed if a write blocks after BeginShutdown.
-func (r *Room) Stuck() <-chan struct{} { return r.stuck }
+func (r *Reserve) Stuck() <-chan struct{} { return r.stuck }
 
-// write retries a call while disk space or file descriptors are exhausted. The call must be safe to repeat.
-func (r *Room) write(call func() error) error {
+// retryWrite retries a call while disk space or file descriptors are exhausted. The call must be safe to repeat.
+func (r *Reserve) retryWrite(call func() error) error {
 	for {
 		err := call()
 		switch {
 		case errors.Is(err, unix.ENOSPC), errors.Is(err, unix.EDQUOT):
-			r.give()
+			r.release()
 		case errors.Is(err, unix.EMFILE), errors.Is(err, unix.ENFILE):
-			r.pause(lookEvery / 10)
+			r.pause(retryInterval / 10)
 		default:
 			return err
 		}

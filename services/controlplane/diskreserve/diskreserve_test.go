@@ -22,36 +22,36 @@ func TestWrite(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer r.Close()
-		if err := r.Fill(); err != nil || r.Short() {
-			t.Fatalf("short: %v, %v", r.Short(), err)
+		if err := r.Fill(); err != nil || r.IsLow() {
+			t.Fatalf("short: %v, %v", r.IsLow(), err)
 		}
 		full := fmt.Errorf("write: %w", unix.ENOSPC)
 		calls := 0
-		err = r.write(func() error {
+		err = r.retryWrite(func() error {
 			if calls++; calls <= 3 {
 				return full
 			}
 			return nil
 		})
-		if spare, serr := folder.Stat("SPARE"); err != nil || serr != nil || spare.Size != Bytes-3*piece || !r.Short() {
+		if spare, serr := folder.Stat("SPARE"); err != nil || serr != nil || spare.Size != Bytes-3*releaseBytes || !r.IsLow() {
 			t.Fatalf("%v; the spare file has %d bytes, %v", err, spare.Size, serr)
 		}
-		if err := r.write(func() error { calls++; return unix.EIO }); err == nil || calls != 5 {
+		if err := r.retryWrite(func() error { calls++; return unix.EIO }); err == nil || calls != 5 {
 			t.Errorf("a failure of the disk: %v after %d calls", err, calls)
 		}
 		calls = 0
-		err = r.write(func() error {
+		err = r.retryWrite(func() error {
 			if calls++; calls <= 3 {
 				return fmt.Errorf("open: %w", unix.EMFILE)
 			}
 			return nil
 		})
-		if spare, serr := folder.Stat("SPARE"); err != nil || serr != nil || spare.Size != Bytes-3*piece {
+		if spare, serr := folder.Stat("SPARE"); err != nil || serr != nil || spare.Size != Bytes-3*releaseBytes {
 			t.Errorf("out of descriptors: %v; the spare file has %d bytes, %v", err, spare.Size, serr)
 		}
 		space, done := make(chan struct{}), make(chan error)
 		go func() {
-			done <- r.write(func() error {
+			done <- r.retryWrite(func() error {
 				select {
 				case <-space:
 					return nil
@@ -61,14 +61,14 @@ func TestWrite(t *testing.T) {
 			})
 		}()
 		synctest.Wait()
-		r.End()
+		r.BeginShutdown()
 		<-r.Stuck()
 		close(space)
 		if err := <-done; err != nil {
 			t.Error(err)
 		}
-		if err := r.Fill(); err != nil || r.Short() {
-			t.Errorf("after that it is short: %v, %v", r.Short(), err)
+		if err := r.Fill(); err != nil || r.IsLow() {
+			t.Errorf("after that it is short: %v, %v", r.IsLow(), err)
 		}
 	})
 }

@@ -13,7 +13,7 @@ import (
 
 // Dragonboat rejects custom file systems with "invalid fs", so its default file system and that of its log store are replaced process-wide. Both library versions are pinned, and the full-disk test verifies the hook.
 var (
-	rooms       sync.Map // path -> *Reserve
+	reserves    sync.Map // path -> *Reserve
 	installOnce sync.Once
 )
 
@@ -27,11 +27,11 @@ func install() {
 	})
 }
 
-// roomOf returns the Reserve that covers a file, or nil.
-func roomOf(name string) *Room {
+// reserveFor returns the Reserve that covers a file, or nil.
+func reserveFor(name string) *Reserve {
 	for dir := filepath.Dir(name); ; dir = filepath.Dir(dir) {
-		if r, ok := rooms.Load(dir); ok {
-			return r.(*Room)
+		if r, ok := reserves.Load(dir); ok {
+			return r.(*Reserve)
 		}
 		if dir == filepath.Dir(dir) {
 			return nil
@@ -39,10 +39,10 @@ func roomOf(name string) *Room {
 	}
 }
 
-// change runs a directory operation, using the reserve if needed.
-func change(name string, call func() error) error {
-	if r := roomOf(name); r != nil {
-		return r.write(call)
+// withReserve runs a directory operation, using the reserve if needed.
+func withReserve(name string, call func() error) error {
+	if r := reserveFor(name); r != nil {
+		return r.retryWrite(call)
 	}
 	return call()
 }
@@ -50,14 +50,14 @@ func change(name string, call func() error) error {
 // open opens a file whose writes use the reserve.
 func open[F any](name string, call func() (F, error)) (F, error) {
 	var f, none F
-	err := change(name, func() (err error) {
+	err := withReserve(name, func() (err error) {
 		f, err = call()
 		return err
 	})
 	if err != nil {
 		return none, err
 	}
-	if r := roomOf(name); r != nil {
+	if r := reserveFor(name); r != nil {
 		if o, ok := any(f).(*os.File); ok {
 			return any(&file{o, r}).(F), nil
 		}
@@ -68,12 +68,12 @@ func open[F any](name string, call func() (F, error)) (F, error) {
 // file is a writable file. It exposes its descriptor, which the log store uses to sync.
 type file struct {
 	*os.File
-	room *Room
+	room *Reserve
 }
 
 // Write implements io.Writer.
 func (f *file) Write(b []byte) (done int, err error) {
-	err = f.room.write(func() error {
+	err = f.room.retryWrite(func() error {
 		n, err := f.File.Write(b[done:])
 		done += n // resume after a partial write
 		return err
@@ -83,7 +83,7 @@ func (f *file) Write(b []byte) (done int, err error) {
 
 // WriteAt implements io.WriterAt.
 func (f *file) WriteAt(b []byte, off int64) (done int, err error) {
-	err = f.room.write(func() error {
+	err = f.room.retryWrite(func() error {
 		n, err := f.File.WriteAt(b[done:], off+int64(done))
 		done += n
 		return err
@@ -102,7 +102,7 @@ type raftFiles struct{ raftfs.FS }
 
 // Open implements raftfs.FS.
 func (s raftFiles) Open(name string, opts ...raftfs.OpenOption) (f raftfs.File, err error) {
-	err = change(name, func() (err error) {
+	err = withReserve(name, func() (err error) {
 		f, err = s.FS.Open(name, opts...)
 		return err
 	})
@@ -111,7 +111,7 @@ func (s raftFiles) Open(name string, opts ...raftfs.OpenOption) (f raftfs.File, 
 
 // OpenDir implements raftfs.FS.
 func (s raftFiles) OpenDir(name string) (f raftfs.File, err error) {
-	err = change(name, func() (err error) {
+	err = withReserve(name, func() (err error) {
 		f, err = s.FS.OpenDir(name)
 		return err
 	})
@@ -120,7 +120,7 @@ func (s raftFiles) OpenDir(name string) (f raftfs.File, err error) {
 
 // List implements raftfs.FS.
 func (s raftFiles) List(dir string) (names []string, err error) {
-	err = change(dir, func() (err error) {
+	err = withReserve(dir, func() (err error) {
 		names, err = s.FS.List(dir)
 		return err
 	})
@@ -144,17 +144,17 @@ func (s raftFiles) ReuseForWrite(from, to string) (raftfs.File, error) {
 
 // Link implements raftfs.FS.
 func (s raftFiles) Link(from, to string) error {
-	return change(to, func() error { return s.FS.Link(from, to) })
+	return withReserve(to, func() error { return s.FS.Link(from, to) })
 }
 
 // Rename implements raftfs.FS.
 func (s raftFiles) Rename(from, to string) error {
-	return change(to, func() error { return s.FS.Rename(from, to) })
+	return withReserve(to, func() error { return s.FS.Rename(from, to) })
 }
 
 // MkdirAll implements raftfs.FS.
 func (s raftFiles) MkdirAll(dir string, perm os.FileMode) error {
-	return change(dir, func() error { return s.FS.MkdirAll(dir, perm) })
+	return withReserve(dir, func() error { return s.FS.MkdirAll(dir, perm) })
 }
 
 // logFiles is the file system for the log store.
@@ -162,7 +162,7 @@ type logFiles struct{ logfs.FS }
 
 // Open implements logfs.FS.
 func (s logFiles) Open(name string, opts ...logfs.OpenOption) (f logfs.File, err error) {
-	err = change(name, func() (err error) {
+	err = withReserve(name, func() (err error) {
 		f, err = s.FS.Open(name, opts...)
 		return err
 	})
@@ -171,7 +171,7 @@ func (s logFiles) Open(name string, opts ...logfs.OpenOption) (f logfs.File, err
 
 // OpenDir implements logfs.FS.
 func (s logFiles) OpenDir(name string) (f logfs.File, err error) {
-	err = change(name, func() (err error) {
+	err = withReserve(name, func() (err error) {
 		f, err = s.FS.OpenDir(name)
 		return err
 	})
@@ -180,7 +180,7 @@ func (s logFiles) OpenDir(name string) (f logfs.File, err error) {
 
 // List implements logfs.FS.
 func (s logFiles) List(dir string) (names []string, err error) {
-	err = change(dir, func() (err error) {
+	err = withReserve(dir, func() (err error) {
 		names, err = s.FS.List(dir)
 		return err
 	})
@@ -199,15 +199,15 @@ func (s logFiles) ReuseForWrite(from, to string) (logfs.File, error) {
 
 // Link implements logfs.FS.
 func (s logFiles) Link(from, to string) error {
-	return change(to, func() error { return s.FS.Link(from, to) })
+	return withReserve(to, func() error { return s.FS.Link(from, to) })
 }
 
 // Rename implements logfs.FS.
 func (s logFiles) Rename(from, to string) error {
-	return change(to, func() error { return s.FS.Rename(from, to) })
+	return withReserve(to, func() error { return s.FS.Rename(from, to) })
 }
 
 // MkdirAll implements logfs.FS.
 func (s logFiles) MkdirAll(dir string, perm os.FileMode) error {
-	return change(dir, func() error { return s.FS.MkdirAll(dir, perm) })
+	return withReserve(dir, func() error { return s.FS.MkdirAll(dir, perm) })
 }

@@ -23,7 +23,7 @@ func (v *View) ActiveTopic(uid storage.TopicUID) (*Topic, error) {
 	switch {
 	case t != nil && t.State == TopicActive:
 		return t, nil
-	case t != nil && t.State == TopicDeleting, v.st.dead(uid):
+	case t != nil && t.State == TopicDeleting, v.st.hasTombstone(uid):
 		return nil, fmt.Errorf("the topic was deleted: %w", storage.ErrTopicNotFound)
 	}
 	return nil, ErrNotApplied

@@ -106,7 +106,7 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 		return nil, level, fmt.Errorf("metadata command requires feature level %d, but this version supports %d: %w", level, understood,
 			storage.ErrNewerFormat)
 	}
-	d := decoder{commons: st.commons, allowed: allowedAt(st.level)}
+	d := decoder{interner: st.interner, allowed: allowedAt(st.level)}
 	var cmd Command
 	switch b := p.Body.(type) {
 	case *intrav1.MetadataCommand_InitVnode:
@@ -116,14 +116,14 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 	case *intrav1.MetadataCommand_CreateTopic:
 		c := b.CreateTopic
 		cmd = &CreateTopic{Nonce: Nonce(d.id(c.Nonce)), UID: storage.TopicUID(d.id(c.Uid)), Name: c.Name,
-			InitialRanges: int(c.InitialRanges), Labels: d.labels(c.Labels), DeletionProtection: c.DeletionProtection,
+			InitialRanges: int(c.InitialRanges), Labels: d.decodeLabels(c.Labels), DeletionProtection: c.DeletionProtection,
 			Time: storage.Time(c.Time), Policy: c.Policy}
 	case *intrav1.MetadataCommand_UpdateTopic:
 		c := b.UpdateTopic
 		u := &UpdateTopic{Name: c.Name, UID: storage.TopicUID(d.id(c.Uid)), Nonce: Nonce(d.id(c.Nonce)), ExpectVersion: c.ExpectVersion,
 			DeletionProtection: c.DeletionProtection, Policy: c.Policy}
 		if c.SetLabels {
-			labels := d.labels(c.Labels)
+			labels := d.decodeLabels(c.Labels)
 			u.Labels = &labels
 		}
 		cmd = u
@@ -134,29 +134,29 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 	case *intrav1.MetadataCommand_ForgetTopic:
 		cmd = &ForgetTopic{Name: b.ForgetTopic.Name, UID: storage.TopicUID(d.id(b.ForgetTopic.Uid))}
 	case *intrav1.MetadataCommand_OpenSegment:
-		cmd = d.open(b.OpenSegment)
+		cmd = d.decodeOpen(b.OpenSegment)
 	case *intrav1.MetadataCommand_SealSegment:
-		cmd = d.seal(b.SealSegment)
+		cmd = d.decodeSeal(b.SealSegment)
 	case *intrav1.MetadataCommand_UpdateReplicas:
-		cmd = d.updateReplicas(b.UpdateReplicas)
+		cmd = d.decodeUpdateReplicas(b.UpdateReplicas)
 	case *intrav1.MetadataCommand_ResolveSegment:
 		c := b.ResolveSegment
 		cmd = &ResolveSegment{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Segment: d.segmentID(c.Segment),
 			ExpectVersion: c.ExpectVersion, Nonce: Nonce(d.id(c.Nonce)), LostFrom: storage.Offset(c.LostFrom), DataBytes: c.DataBytes,
 			Digest: storage.Digest(c.Digest), Time: storage.Time(c.Time), Places: placesFromProto(c.Places)}
 	case *intrav1.MetadataCommand_ReplaceRanges:
-		cmd = d.replace(b.ReplaceRanges)
+		cmd = d.decodeReplace(b.ReplaceRanges)
 	case *intrav1.MetadataCommand_AdoptLevel:
 		cmd = &AdoptLevel{Level: level}
 	case *intrav1.MetadataCommand_ChangeGroups:
-		cmd = d.groups(b.ChangeGroups)
+		cmd = d.decodeGroups(b.ChangeGroups)
 	case *intrav1.MetadataCommand_ExpireGroups:
 		cmd = d.decodeExpiry(b.ExpireGroups)
 	default:
-		if cmd = d.tier(b); cmd != nil {
+		if cmd = d.decodeTierCommand(b); cmd != nil {
 			break
 		}
-		if cmd = d.imports(b); cmd != nil {
+		if cmd = d.decodeImport(b); cmd != nil {
 			break
 		}
 		return nil, level, fmt.Errorf("unknown metadata command at feature level %d: %w", level, storage.ErrNewerFormat)
@@ -169,9 +169,9 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 
 // decoder converts protobuf messages and records whether any field was malformed.
 type decoder struct {
-	bad     bool
-	commons *commons // of the target state, or nil
-	allowed allowed
+	bad      bool
+	interner *interner // of the target state, or nil
+	allowed  ruleSets
 }
 
 func (d *decoder) id(b []byte) [16]byte {
@@ -197,7 +197,7 @@ func (d *decoder) rangeID(k *intrav1.RangeKey) storage.RangeID {
 	return storage.RangeID{Topic: storage.TopicUID(d.id(k.Topic)), Timeline: storage.Timeline(k.Timeline), Seq: k.Seq}
 }
 
-func (d *decoder) labels(ls []*intrav1.Label) map[string]string {
+func (d *decoder) decodeLabels(ls []*intrav1.Label) map[string]string {
 	out := make(map[string]string, min(len(ls), MaxLabels))
 	for i, l := range ls {
 		if i > 0 && ls[i-1].GetKey() >= l.GetKey() {
@@ -208,7 +208,7 @@ func (d *decoder) labels(ls []*intrav1.Label) map[string]string {
 	return out
 }
 
-func (d *decoder) open(c *intrav1.OpenSegment) *OpenSegment {
+func (d *decoder) decodeOpen(c *intrav1.OpenSegment) *OpenSegment {
 	return &OpenSegment{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Range: d.rangeID(c.Range), Seq: c.Seq,
 		Base: storage.Offset(c.Base), Nonce: Nonce(d.id(c.Nonce)), Replicas: brokersFromProto(c.Replicas), Quorum: int(c.Quorum),
 		ReplicationFactor: int(c.ReplicationFactor), PrimaryBoot: storage.Boot(c.PrimaryBoot), Header: c.Header,
@@ -219,7 +219,7 @@ func (d *decoder) segmentID(k *intrav1.SegmentKey) storage.SegmentID {
 	return storage.SegmentID{Range: d.rangeID(k.GetRange()), Seq: k.GetSeq()}
 }
 
-func (d *decoder) updateReplicas(c *intrav1.UpdateReplicas) *UpdateReplicas {
+func (d *decoder) decodeUpdateReplicas(c *intrav1.UpdateReplicas) *UpdateReplicas {
 	if c.Change < 0 || c.Change > 255 {
 		d.bad = true
 	}
@@ -228,7 +228,7 @@ func (d *decoder) updateReplicas(c *intrav1.UpdateReplicas) *UpdateReplicas {
 		Gone: c.Gone, Wanted: int(c.Wanted)}
 }
 
-func (d *decoder) seal(c *intrav1.SealSegment) *SealSegment {
+func (d *decoder) decodeSeal(c *intrav1.SealSegment) *SealSegment {
 	s := &SealSegment{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)),
 		Segment: storage.SegmentID{Range: d.rangeID(c.Segment.GetRange()), Seq: c.Segment.GetSeq()}, Nonce: Nonce(d.id(c.Nonce)),
 		End: storage.End(c.End), DataBytes: c.DataBytes, Digest: storage.Digest(c.Digest),
@@ -241,7 +241,7 @@ func (d *decoder) seal(c *intrav1.SealSegment) *SealSegment {
 		d.bad = true
 	}
 	if c.Next != nil {
-		s.Next = d.open(c.Next)
+		s.Next = d.decodeOpen(c.Next)
 	}
 	return s
 }
@@ -272,7 +272,7 @@ func DecodeResult(b []byte, rng storage.RangeID) (Result, error) {
 	}
 	d := decoder{}
 	r := Result{Outcome: Outcome(p.Outcome), Already: p.Already, UID: d.optionalUID(p.Uid), MetaVersion: p.MetaVersion,
-		Segment: d.segment(p.Segment, rng), Next: d.segment(p.Next, rng), Detail: p.Detail, RingVersion: p.RingVersion}
+		Segment: d.decodeSegment(p.Segment, rng), Next: d.decodeSegment(p.Next, rng), Detail: p.Detail, RingVersion: p.RingVersion}
 	for _, g := range p.Groups {
 		r.Groups = append(r.Groups, GroupResult{Outcome: Outcome(g.GetOutcome()), Detail: g.GetDetail()})
 	}
@@ -286,7 +286,7 @@ func segmentToProto(s *Segment) *intrav1.SegmentRecord {
 	if s == nil {
 		return nil
 	}
-	d := s.more()
+	d := s.sharedDetails()
 	p := &intrav1.SegmentRecord{Seq: s.ID.Seq, State: intrav1.SegmentState(s.State), Base: uint64(s.Base),
 		Replicas: brokersToProto(s.Replicas), Quorum: uint32(s.Quorum), ReplicationFactor: uint32(s.ReplicationFactor),
 		PrimaryBoot: uint64(d.PrimaryBoot), OpenNonce: d.OpenNonce[:], Header: d.Header, CreateTime: int64(s.CreateTime)}
@@ -315,12 +315,12 @@ func segmentToProto(s *Segment) *intrav1.SegmentRecord {
 	return p
 }
 
-func (d *decoder) segment(p *intrav1.SegmentRecord, rng storage.RangeID) *Segment {
+func (d *decoder) decodeSegment(p *intrav1.SegmentRecord, rng storage.RangeID) *Segment {
 	if p == nil {
 		return nil
 	}
 	s := Segment{ID: storage.SegmentID{Range: rng, Seq: p.Seq}, State: SegmentState(p.State), Base: storage.Offset(p.Base),
-		Replicas: replicasOf(d.commons, p.Replicas), Quorum: uint8(p.Quorum), ReplicationFactor: uint8(p.ReplicationFactor), CreateTime: storage.Time(p.CreateTime)}
+		Replicas: internReplicas(d.interner, p.Replicas), Quorum: uint8(p.Quorum), ReplicationFactor: uint8(p.ReplicationFactor), CreateTime: storage.Time(p.CreateTime)}
 	more := Details{PrimaryBoot: storage.Boot(p.PrimaryBoot), OpenNonce: Nonce(d.id(p.OpenNonce))}
 	if s.State < SegmentOpen || s.State > SegmentAbandoned || len(s.Replicas) == 0 && p.Object == nil && p.DeleteTime == 0 && p.GetLoss().GetLostFrom() != p.Base ||
 		len(s.Replicas)+len(p.Incoming) > MaxReplicas || max(p.Quorum, p.ReplicationFactor, p.LocalWantedPlusOne) > MaxReplicas+1 ||
@@ -342,7 +342,7 @@ func (d *decoder) segment(p *intrav1.SegmentRecord, rng storage.RangeID) *Segmen
 		more.Loss = &Loss{From: storage.Offset(l.LostFrom), DataBytes: l.DataBytes, Digest: storage.Digest(l.Digest),
 			Time: storage.Time(l.Time), Nonce: Nonce(d.id(l.Nonce)), Places: placesFromProto(l.Places),
 			Held: Held{storage.End(l.ObjectEnd), l.ObjectDataBytes, storage.Digest(l.ObjectDigest)}}
-		if !validPlaces(more.Loss.Places, s.Base, storage.EndBefore(more.Loss.From), l.DataBytes) || !d.allowed.by(func(r *rules) bool { return len(l.Places) <= r.maxLostPlaces }) {
+		if !validPlaces(more.Loss.Places, s.Base, storage.EndBefore(more.Loss.From), l.DataBytes) || !d.allowed.accepts(func(r *rules) bool { return len(l.Places) <= r.maxLostPlaces }) {
 			d.bad = true
 		}
 	}
@@ -351,20 +351,20 @@ func (d *decoder) segment(p *intrav1.SegmentRecord, rng storage.RangeID) *Segmen
 		s.LocalWanted = uint8(p.LocalWantedPlusOne - 1)
 	}
 	if p.Object != nil {
-		s.Object = d.object(p)
+		s.Object = d.decodeObject(p)
 	}
-	return d.commons.with(s, more)
+	return d.interner.withDetails(s, more)
 }
 
-func (d *decoder) object(p *intrav1.SegmentRecord) *Object {
+func (d *decoder) decodeObject(p *intrav1.SegmentRecord) *Object {
 	o, at := p.Object, placeKey{bucket: p.Object.Bucket}
 	if len(o.OriginCluster) > 0 {
 		at.origin = Origin{storage.ClusterID(d.id(o.OriginCluster)), storage.TopicUID(d.id(o.OriginTopic))}
 	}
-	if o.Attempt == 0 || o.Attempt > p.Attempt && at.origin == (Origin{}) || !d.allowed.by(func(r *rules) bool { return len(o.Bucket) <= r.maxBucketURL }) {
+	if o.Attempt == 0 || o.Attempt > p.Attempt && at.origin == (Origin{}) || !d.allowed.accepts(func(r *rules) bool { return len(o.Bucket) <= r.maxBucketURL }) {
 		d.bad = true
 	}
-	return &Object{Attempt: o.Attempt, Bytes: o.Bytes, Time: storage.Time(o.Time), Place: d.commons.placeOf(at)}
+	return &Object{Attempt: o.Attempt, Bytes: o.Bytes, Time: storage.Time(o.Time), Place: d.interner.internPlace(at)}
 }
 
 func placesToProto(places []LostPlace) (out []*intrav1.LostPlace) {

@@ -21,17 +21,17 @@ type Details struct {
 	DeleteTime storage.Time       // when the start offset passed the segment, or 0
 }
 
-// plain reports whether all fields other than DeleteTime are empty.
-func (d *Details) plain() bool {
+// isMinimal reports whether all fields other than DeleteTime are empty.
+func (d *Details) isMinimal() bool {
 	return d.PrimaryBoot == 0 && d.Header == nil && d.OpenNonce.IsZero() && d.SealNonce.IsZero() && d.ProducerTableDigest == 0 && d.ProducerTableBytes == 0 &&
 		d.Incoming == nil && d.Loss == nil
 }
 
 // Details returns a copy of the segment's details. Use With to change them.
-func (s *Segment) Details() Details { return *s.more() }
+func (s *Segment) Details() Details { return *s.sharedDetails() }
 
-// more returns the details without copying them. They must not be modified.
-func (s *Segment) more() *Details {
+// sharedDetails returns the details without copying them. They must not be modified.
+func (s *Segment) sharedDetails() *Details {
 	if s.details == nil {
 		return &Details{}
 	}
@@ -41,7 +41,7 @@ func (s *Segment) more() *Details {
 // With returns a copy of the segment with the given details.
 func (s Segment) With(d Details) *Segment {
 	switch {
-	case d.plain() && d.DeleteTime == 0:
+	case d.isMinimal() && d.DeleteTime == 0:
 		s.details = nil
 	default:
 		more := d // keeps d from escaping to the heap
@@ -51,23 +51,23 @@ func (s Segment) With(d Details) *Segment {
 }
 
 // PrimaryBoot returns the only boot of the primary that may serve an open segment.
-func (s *Segment) PrimaryBoot() storage.Boot { return s.more().PrimaryBoot }
+func (s *Segment) PrimaryBoot() storage.Boot { return s.sharedDetails().PrimaryBoot }
 
 // Header returns the file header of an open segment.
-func (s *Segment) Header() []byte { return s.more().Header }
+func (s *Segment) Header() []byte { return s.sharedDetails().Header }
 
 // Incoming returns the targets of unconfirmed replica transfers.
-func (s *Segment) Incoming() []storage.BrokerID { return s.more().Incoming }
+func (s *Segment) Incoming() []storage.BrokerID { return s.sharedDetails().Incoming }
 
 // Loss returns the data that an operator declared lost, or nil.
-func (s *Segment) Loss() *Loss { return s.more().Loss }
+func (s *Segment) Loss() *Loss { return s.sharedDetails().Loss }
 
 // DeleteTime returns when the range's start offset passed the segment, or 0.
-func (s *Segment) DeleteTime() storage.Time { return s.more().DeleteTime }
+func (s *Segment) DeleteTime() storage.Time { return s.sharedDetails().DeleteTime }
 
 // openedBy and sealedBy report whether the nonce matches. A cleared nonce never does.
-func (s *Segment) openedBy(n Nonce) bool { return !n.IsZero() && s.more().OpenNonce == n }
-func (s *Segment) sealedBy(n Nonce) bool { return !n.IsZero() && s.more().SealNonce == n }
+func (s *Segment) openedBy(n Nonce) bool { return !n.IsZero() && s.sharedDetails().OpenNonce == n }
+func (s *Segment) sealedBy(n Nonce) bool { return !n.IsZero() && s.sharedDetails().SealNonce == n }
 
 // withSealed appends a sealed segment. Older versions of the range can share the array because there is one writer. It periodically copies the array and clears old nonces, keeping between remembered and twice that many. A duplicate command that arrives later gets OutcomeConflict and changes nothing.
 func withSealed(closed []*Segment, sealed *Segment, remembered int) []*Segment {
@@ -88,11 +88,11 @@ func withSealed(closed []*Segment, sealed *Segment, remembered int) []*Segment {
 	return closed
 }
 
-// maxCommon is the size at which an interner table is reset.
-const maxCommon = 4096
+// maxInterned is the size at which an interner table is reset.
+const maxInterned = 4096
 
-// commons deduplicates values that many segments share. Only the state's writer uses it, and it affects nothing but memory use. A nil interner is a no-op.
-type commons struct {
+// interner deduplicates values that many segments share. Only the state's writer uses it, and it affects nothing but memory use. A nil interner is a no-op.
+type interner struct {
 	sets    map[setKey][]storage.BrokerID
 	places  map[placeKey]*Place
 	deleted *Details
@@ -112,12 +112,12 @@ type placeKey struct {
 	origin Origin
 }
 
-func newCommons() *commons {
-	return &commons{sets: map[setKey][]storage.BrokerID{}, places: map[placeKey]*Place{}}
+func newInterner() *interner {
+	return &interner{sets: map[setKey][]storage.BrokerID{}, places: map[placeKey]*Place{}}
 }
 
-// replicasOf returns a shared, read-only replica set.
-func replicasOf[ID ~uint64](c *commons, ids []ID) []storage.BrokerID {
+// internReplicas returns a shared, read-only replica set.
+func internReplicas[ID ~uint64](c *interner, ids []ID) []storage.BrokerID {
 	same := func(b storage.BrokerID, id ID) bool { return b == storage.BrokerID(id) }
 	if c != nil && c.set != nil && slices.EqualFunc(c.set, ids, same) {
 		return c.set
@@ -131,12 +131,12 @@ func replicasOf[ID ~uint64](c *commons, ids []ID) []storage.BrokerID {
 	}
 	k := setKey{n: len(set)}
 	copy(k.ids[:], set)
-	c.set = common(c.sets, k, set)
+	c.set = intern(c.sets, k, set)
 	return c.set
 }
 
-// placeOf returns a shared, read-only Place.
-func (c *commons) placeOf(k placeKey) *Place {
+// internPlace returns a shared, read-only Place.
+func (c *interner) internPlace(k placeKey) *Place {
 	if c != nil && c.place != nil && c.place.Bucket == k.bucket && c.place.origin() == k.origin {
 		return c.place
 	}
@@ -147,7 +147,7 @@ func (c *commons) placeOf(k placeKey) *Place {
 	if c == nil {
 		return p
 	}
-	c.place = common(c.places, k, p)
+	c.place = intern(c.places, k, p)
 	return c.place
 }
 
@@ -158,22 +158,22 @@ func (p *Place) origin() Origin {
 	return *p.Origin
 }
 
-// common returns the value stored under k, storing v if there is none.
-func common[K comparable, V any](known map[K]V, k K, v V) V {
+// intern returns the value stored under k, storing v if there is none.
+func intern[K comparable, V any](known map[K]V, k K, v V) V {
 	if old, ok := known[k]; ok {
 		return old
 	}
-	if len(known) >= maxCommon {
+	if len(known) >= maxInterned {
 		clear(known)
 	}
 	known[k] = v
 	return v
 }
 
-// with is like Segment.With, but segments deleted by one command share their details.
-func (c *commons) with(s Segment, d Details) *Segment {
+// withDetails is like Segment.With, but segments deleted by one command share their details.
+func (c *interner) withDetails(s Segment, d Details) *Segment {
 	out := s.With(d)
-	if c == nil || d.DeleteTime == 0 || !d.plain() {
+	if c == nil || d.DeleteTime == 0 || !d.isMinimal() {
 		return out
 	}
 	if c.deleted == nil || c.deleted.DeleteTime != d.DeleteTime {

@@ -83,14 +83,14 @@ func TestReplicaVersionsEnd(t *testing.T) {
 
 // TestCommonsAreBounded: however many sets there are, few are remembered, and each is what was asked for.
 func TestCommonsAreBounded(t *testing.T) {
-	c := newCommons()
-	for i := range uint64(3 * maxCommon) {
-		set := replicasOf(c, []uint64{i + 1, 7})
-		if len(set) != 2 || set[0] != storage.BrokerID(i+1) || set[1] != 7 || len(c.sets) > maxCommon {
+	c := newInterner()
+	for i := range uint64(3 * maxInterned) {
+		set := internReplicas(c, []uint64{i + 1, 7})
+		if len(set) != 2 || set[0] != storage.BrokerID(i+1) || set[1] != 7 || len(c.sets) > maxInterned {
 			t.Fatalf("set %d: %v of %d", i, set, len(c.sets))
 		}
 	}
-	if a, b := replicasOf(c, []uint64{1, 2}), replicasOf(c, []uint64{2, 1}); a[0] != 1 || b[0] != 2 || &replicasOf(c, []uint64{1, 2})[0] != &a[0] {
+	if a, b := internReplicas(c, []uint64{1, 2}), internReplicas(c, []uint64{2, 1}); a[0] != 1 || b[0] != 2 || &internReplicas(c, []uint64{1, 2})[0] != &a[0] {
 		t.Error("a set was taken for another, or is not shared")
 	}
 }
@@ -111,7 +111,7 @@ func TestAbandonedAreForgotten(t *testing.T) {
 		t.Fatalf("%d entries stay", n)
 	}
 	refused(t, m, open("orders", 1, 1, 0, 12), OutcomeConflict) // its number is not used again
-	if why, _ := m.View().Condemned(Name{Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 1}}); why == "" {
+	if why, _ := m.View().ObsoleteReason(Name{Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 1}}); why == "" {
 		t.Error("a copy of it would stay for ever")
 	}
 	must(t, m, open("orders", 1, 3, 0, 20))

@@ -42,14 +42,14 @@ func (s *state) findIdleGroups(c *ExpireGroups) (unmarked, expired []groupEntry)
 }
 
 func (s *state) expireGroups(c *ExpireGroups) Result {
-	t, refused := s.named(c.TopicName, c.Topic)
+	t, refused := s.findActiveTopic(c.TopicName, c.Topic)
 	switch {
 	case t == nil:
 		return refused
 	case c.Time <= 0 || c.MaxIdle <= 0:
-		return refuse(OutcomeInvalid, "no time or idle limit")
+		return reject(OutcomeInvalid, "no time or idle limit")
 	case t.Policy != c.Policy:
-		return refuse(OutcomeConflict, "the topic is bound to another policy")
+		return reject(OutcomeConflict, "the topic is bound to another policy")
 	}
 	unmarked, expired := s.findIdleGroups(c)
 	for _, e := range unmarked {

@@ -79,9 +79,9 @@ func (s *state) changeGroup(c *GroupChange) GroupResult {
 	if !s.owns(c.TopicName) {
 		return GroupResult{Outcome: OutcomeStaleRoute, Detail: "the topic's name lies outside this vnode's arcs"}
 	}
-	find := s.named
+	find := s.findActiveTopic
 	if c.Kind == group.Restore { // no member can have joined yet
-		find = s.imported
+		find = s.findImport
 	}
 	t, refused := find(c.TopicName, c.Topic)
 	if t == nil {
@@ -188,7 +188,7 @@ func groupsToProto(c *ChangeGroups) *intrav1.ChangeGroups {
 	return p
 }
 
-func (d *decoder) groups(p *intrav1.ChangeGroups) *ChangeGroups {
+func (d *decoder) decodeGroups(p *intrav1.ChangeGroups) *ChangeGroups {
 	c := &ChangeGroups{}
 	for _, g := range p.Changes {
 		topic := d.optionalUID(g.GetTopicUid())
@@ -198,25 +198,25 @@ func (d *decoder) groups(p *intrav1.ChangeGroups) *ChangeGroups {
 			out.Member = group.MemberID(d.id(g.GetMember()))
 		}
 		for _, at := range g.GetStart() {
-			out.Start = append(out.Start, d.position(at, topic))
+			out.Start = append(out.Start, d.decodePosition(at, topic))
 		}
 		for _, w := range g.GetWorked() {
-			out.Worked = append(out.Worked, group.Worked{Position: d.position(w.GetAt(), topic), Idle: w.GetIdle()})
+			out.Worked = append(out.Worked, group.Worked{Position: d.decodePosition(w.GetAt(), topic), Idle: w.GetIdle()})
 		}
 		c.Changes = append(c.Changes, out)
 	}
 	return c
 }
 
-func (d *decoder) position(p *intrav1.CursorPosition, topic storage.TopicUID) frontier.Position {
+func (d *decoder) decodePosition(p *intrav1.CursorPosition, topic storage.TopicUID) frontier.Position {
 	at, ok := frontier.PositionFromProto(p, topic)
 	d.bad = d.bad || !ok
 	return at
 }
 
-func (w *frameWriter) groups(st *state) {
+func (w *frameWriter) writeGroups(st *state) {
 	st.groups.Ascend(func(e groupEntry) bool {
-		w.frame(frameGroup, groupToProto(e))
+		w.writeFrame(frameGroup, groupToProto(e))
 		return w.err == nil
 	})
 }
@@ -236,10 +236,10 @@ func groupToProto(e groupEntry) *intrav1.GroupRecord {
 	return p
 }
 
-func (r *frameReader) groups(st *state, n uint64) error {
+func (r *frameReader) readGroups(st *state, n uint64) error {
 	for range n {
 		var p intrav1.GroupRecord
-		if err := r.take(frameGroup, &p); err != nil {
+		if err := r.readFrame(frameGroup, &p); err != nil {
 			return err
 		}
 		d := decoder{}
@@ -258,7 +258,7 @@ func (r *frameReader) groups(st *state, n uint64) error {
 			return g.Members[place-1].ID
 		}
 		for _, at := range p.Positions {
-			g.Positions = append(g.Positions, group.Position{Position: d.position(at.GetAt(), id.Topic), Owner: member(at.GetOwner()), Next: member(at.GetNext()), Since: at.GetSince()})
+			g.Positions = append(g.Positions, group.Position{Position: d.decodePosition(at.GetAt(), id.Topic), Owner: member(at.GetOwner()), Next: member(at.GetNext()), Since: at.GetSince()})
 		}
 		e := groupEntry{id, g, storage.Time(p.IdleSince)}
 		if _, twice := st.groups.ReplaceOrInsert(e); twice || d.bad || st.topic(id.Topic) == nil {

@@ -37,28 +37,28 @@ func (*FinishImport) isCommand()   {}
 func (s *state) importTopic(c *ImportTopic) Result {
 	t := c.Topic
 	if t.Nonce.IsZero() || t.UID.IsZero() {
-		return refuse(OutcomeInvalid, "no nonce or uid")
+		return reject(OutcomeInvalid, "no nonce or uid")
 	}
 	for _, err := range []error{s.rules().validName("topic", t.Name), s.rules().validInitialRanges(t.InitialRanges), s.rules().validLabels(t.Labels),
 		s.rules().validBinding(t.Policy)} {
 		if err != nil {
-			return refuse(OutcomeInvalid, err.Error())
+			return reject(OutcomeInvalid, err.Error())
 		}
 	}
 	if why := s.rules().validImport(t.UID, c.Ranges); why != "" {
-		return refuse(OutcomeInvalid, why)
+		return reject(OutcomeInvalid, why)
 	}
-	if s.dead(t.UID) {
-		return refuse(OutcomeConflict, "the topic was deleted here: it can come back under a new name only")
+	if s.hasTombstone(t.UID) {
+		return reject(OutcomeConflict, "the topic was deleted here: it can come back under a new name only")
 	}
 	old := s.topic(t.UID)
 	switch {
 	case old != nil && old.Nonce == t.Nonce:
-		return ofTopic(old, true)
+		return topicResult(old, true)
 	case old != nil && old.State != TopicImporting:
 		return Result{Outcome: OutcomeExists, UID: t.UID, MetaVersion: old.MetaVersion, Detail: "the topic is here"}
 	case old == nil && s.byUID.Len() >= s.rules().maxTopics:
-		return refuse(OutcomeLimit, "this vnode holds as many topics as it can")
+		return reject(OutcomeLimit, "this vnode holds as many topics as it can")
 	}
 	if e, taken := s.byName.Get(nameEntry{name: t.Name}); taken {
 		return Result{Outcome: OutcomeExists, UID: e.topic.UID, MetaVersion: e.topic.MetaVersion, Detail: "the name is taken"}
@@ -68,7 +68,7 @@ func (s *state) importTopic(c *ImportTopic) Result {
 	next := &Topic{UID: t.UID, Name: t.Name, Nonce: t.Nonce, CreateTime: t.CreateTime, RestoreTime: t.RestoreTime, Labels: t.Labels, DeletionProtection: t.DeletionProtection,
 		InitialRanges: t.InitialRanges, Policy: t.Policy, MetaVersion: 1, State: TopicImporting, ranges: c.Ranges, owners: ownersOf(c.Ranges)}
 	s.put(next)
-	return ofTopic(next, false)
+	return topicResult(next, false)
 }
 
 // validImport returns why the ranges are invalid, or "". Each position must have one owner, and parents must match sealed ranges.
@@ -112,20 +112,20 @@ func (r *rules) validImport(uid storage.TopicUID, ranges []*Range) string {
 	return ""
 }
 
-// imported finds a topic that is being imported.
-func (s *state) imported(name string, uid storage.TopicUID) (*Topic, Result) {
+// findImport finds a topic that is being imported.
+func (s *state) findImport(name string, uid storage.TopicUID) (*Topic, Result) {
 	t := s.topic(uid)
 	switch {
 	case t == nil:
-		return nil, refuse(OutcomeNotFound, "no import of this uid")
+		return nil, reject(OutcomeNotFound, "no import of this uid")
 	case t.Name != name:
-		return nil, refuse(OutcomeTopicMismatch, "the uid belongs to a topic of another name")
+		return nil, reject(OutcomeTopicMismatch, "the uid belongs to a topic of another name")
 	}
 	return t, Result{UID: t.UID, MetaVersion: t.MetaVersion}
 }
 
 func (s *state) importSegments(c *ImportSegments) Result {
-	t, res := s.imported(c.TopicName, c.Topic)
+	t, res := s.findImport(c.TopicName, c.Topic)
 	if t == nil {
 		return res
 	}
@@ -148,18 +148,18 @@ func (s *state) importSegments(c *ImportSegments) Result {
 	next := *r
 	next.Closed = slices.Clone(r.Closed)
 	for _, seg := range c.Segments {
-		if why := fitsImport(&next, seg); why != "" {
+		if why := checkImportedSegment(&next, seg); why != "" {
 			return no(OutcomeInvalid, why)
 		}
 		next.Closed = append(next.Closed, seg)
 	}
 	t = t.withRange(&next)
 	s.put(t)
-	return ofTopic(t, false)
+	return topicResult(t, false)
 }
 
-// fitsImport returns why a segment cannot be appended to a range, or "".
-func fitsImport(r *Range, seg *Segment) string {
+// checkImportedSegment returns why a segment cannot be appended to a range, or "".
+func checkImportedSegment(r *Range, seg *Segment) string {
 	at, first := r.Start, true
 	if n := len(r.Closed); n > 0 {
 		last := r.Closed[n-1]
@@ -180,7 +180,7 @@ func fitsImport(r *Range, seg *Segment) string {
 }
 
 func (s *state) finishImport(c *FinishImport) Result {
-	t, res := s.imported(c.TopicName, c.Topic)
+	t, res := s.findImport(c.TopicName, c.Topic)
 	if t == nil && c.Abort && res.Outcome == OutcomeNotFound {
 		return Result{Outcome: OutcomeOK, Already: true, UID: c.Topic}
 	}
@@ -195,14 +195,14 @@ func (s *state) finishImport(c *FinishImport) Result {
 	case t.Nonce != c.Nonce:
 		return no(OutcomeConflict, "another import was begun since")
 	case t.State != TopicImporting && !c.Abort:
-		return ofTopic(t, true)
+		return topicResult(t, true)
 	case t.State != TopicImporting:
 		return no(OutcomeConflict, "the topic lives")
 	case c.Abort:
 		s.forgetGroups(t.UID)
-		s.coming.Delete(uidEntry{uid: t.UID})
+		s.importing.Delete(uidEntry{uid: t.UID})
 		s.byUID.Delete(uidEntry{uid: t.UID})
-		return ofTopic(t, false)
+		return topicResult(t, false)
 	}
 	if e, taken := s.byName.Get(nameEntry{name: t.Name}); taken {
 		return Result{Outcome: OutcomeExists, UID: e.topic.UID, MetaVersion: e.topic.MetaVersion, Detail: "the name is taken"}
@@ -219,10 +219,10 @@ func (s *state) finishImport(c *FinishImport) Result {
 	next := *t
 	next.MetaVersion++
 	next.State = TopicActive
-	s.coming.Delete(uidEntry{uid: t.UID})
+	s.importing.Delete(uidEntry{uid: t.UID})
 	s.put(&next)
 	s.nonces.ReplaceOrInsert(nonceEntry{name: t.Name, nonce: t.Nonce, uid: t.UID})
-	return ofTopic(&next, false)
+	return topicResult(&next, false)
 }
 
 // importToProto encodes the commands of this file.
@@ -250,21 +250,21 @@ func importToProto(cmd Command, p *intrav1.MetadataCommand) bool {
 	return true
 }
 
-// imports decodes the import commands, and returns nil for any other.
-func (d *decoder) imports(body any) Command {
+// decodeImport decodes the import commands, and returns nil for any other.
+func (d *decoder) decodeImport(body any) Command {
 	switch b := body.(type) {
 	case *intrav1.MetadataCommand_ImportTopic:
 		if b.ImportTopic.Topic == nil {
 			d.bad = true
 			return &ImportTopic{}
 		}
-		c := &ImportTopic{Topic: d.topic(b.ImportTopic.Topic)}
+		c := &ImportTopic{Topic: d.decodeTopic(b.ImportTopic.Topic)}
 		for _, r := range b.ImportTopic.Ranges {
 			if r == nil {
 				d.bad = true
 				break
 			}
-			c.Ranges = append(c.Ranges, d.rangeRecord(r, c.Topic.UID))
+			c.Ranges = append(c.Ranges, d.decodeRange(r, c.Topic.UID))
 		}
 		return c
 	case *intrav1.MetadataCommand_ImportSegments:
@@ -275,7 +275,7 @@ func (d *decoder) imports(body any) Command {
 				d.bad = true
 				break
 			}
-			out.Segments = append(out.Segments, d.segment(p, out.Range))
+			out.Segments = append(out.Segments, d.decodeSegment(p, out.Range))
 		}
 		return out
 	case *intrav1.MetadataCommand_FinishImport:

@@ -14,7 +14,7 @@ type Lineage struct{ *Topic }
 func (l Lineage) Range(id storage.RangeID) (frontier.Range, bool) {
 	r := l.Topic.Range(id)
 	if r == nil {
-		cut := l.cut(id)
+		cut := l.sealedByRestore(id)
 		return frontier.Range{ID: id, Closed: true, Lossy: true, Gone: true, Cut: cut, End: storage.EndAfter(storage.MaxOffset, 1)}, len(cut) > 0
 	}
 	out := frontier.Range{ID: r.ID, Slice: r.Slice, Closed: r.State == RangeSealed, Start: r.Start, End: r.SealedEnd, Children: r.Children}
@@ -61,8 +61,8 @@ func (l Lineage) Successors() (out []*Range) {
 	return out
 }
 
-// cut returns the ranges that a restore sealed in the timeline of an unknown range. An empty result means that the range never existed. An unknown timeline is attributed to the first restore.
-func (l Lineage) cut(id storage.RangeID) (out []storage.RangeID) {
+// sealedByRestore returns the ranges that a restore sealed in the timeline of an unknown range. An empty result means that the range never existed. An unknown timeline is attributed to the first restore.
+func (l Lineage) sealedByRestore(id storage.RangeID) (out []storage.RangeID) {
 	if id.Topic != l.UID {
 		return nil
 	}

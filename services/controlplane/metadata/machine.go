@@ -44,17 +44,17 @@ type state struct {
 	ringVersion uint64
 	arcs        []Arc // sorted; empty: not initialised
 
-	byName   *btree.BTreeG[nameEntry] // active
-	byUID    *btree.BTreeG[uidEntry]  // all
-	deleting *btree.BTreeG[uidEntry]
-	coming   *btree.BTreeG[uidEntry] // being imported
-	tombs    *btree.BTreeG[tombEntry]
-	aging    *btree.BTreeG[*Tombstone] // tombstones, oldest first
-	buried   *btree.BTreeG[storage.TopicUID]
-	nonces   *btree.BTreeG[nonceEntry]
-	groups   *btree.BTreeG[groupEntry]
+	byName          *btree.BTreeG[nameEntry] // active
+	byUID           *btree.BTreeG[uidEntry]  // all
+	deleting        *btree.BTreeG[uidEntry]
+	importing       *btree.BTreeG[uidEntry] // being imported
+	tombs           *btree.BTreeG[tombEntry]
+	tombstonesByAge *btree.BTreeG[*Tombstone] // tombstones, oldest first
+	compacted       *btree.BTreeG[storage.TopicUID]
+	nonces          *btree.BTreeG[nonceEntry]
+	groups          *btree.BTreeG[groupEntry]
 
-	commons *commons // for the writer only
+	interner *interner // for the writer only
 }
 
 const degree = 16
@@ -62,17 +62,17 @@ const degree = 16
 func newState() state {
 	byUID := func(a, b uidEntry) bool { return bytes.Compare(a.uid[:], b.uid[:]) < 0 }
 	return state{
-		level:    storage.FirstLevel,
-		byName:   btree.NewG(degree, func(a, b nameEntry) bool { return a.name < b.name }),
-		byUID:    btree.NewG(degree, byUID),
-		deleting: btree.NewG(degree, byUID),
-		coming:   btree.NewG(degree, byUID),
-		tombs:    btree.NewG(degree, func(a, b tombEntry) bool { return bytes.Compare(a.uid[:], b.uid[:]) < 0 }),
-		aging:    btree.NewG(degree, diedBefore),
-		buried:   btree.NewG(degree, func(a, b storage.TopicUID) bool { return bytes.Compare(a[:], b[:]) < 0 }),
-		nonces:   btree.NewG(degree, lessNonces),
-		groups:   btree.NewG(degree, lessGroups),
-		commons:  newCommons(),
+		level:           storage.FirstLevel,
+		byName:          btree.NewG(degree, func(a, b nameEntry) bool { return a.name < b.name }),
+		byUID:           btree.NewG(degree, byUID),
+		deleting:        btree.NewG(degree, byUID),
+		importing:       btree.NewG(degree, byUID),
+		tombs:           btree.NewG(degree, func(a, b tombEntry) bool { return bytes.Compare(a.uid[:], b.uid[:]) < 0 }),
+		tombstonesByAge: btree.NewG(degree, deletedBefore),
+		compacted:       btree.NewG(degree, func(a, b storage.TopicUID) bool { return bytes.Compare(a[:], b[:]) < 0 }),
+		nonces:          btree.NewG(degree, lessNonces),
+		groups:          btree.NewG(degree, lessGroups),
+		interner:        newInterner(),
 	}
 }
 
@@ -90,8 +90,8 @@ func lessNonces(a, b nonceEntry) bool {
 func (s *state) clone() state {
 	c := *s
 	c.byName, c.byUID, c.deleting = s.byName.Clone(), s.byUID.Clone(), s.deleting.Clone()
-	c.coming, c.tombs, c.nonces = s.coming.Clone(), s.tombs.Clone(), s.nonces.Clone()
-	c.aging, c.buried, c.groups = s.aging.Clone(), s.buried.Clone(), s.groups.Clone()
+	c.importing, c.tombs, c.nonces = s.importing.Clone(), s.tombs.Clone(), s.nonces.Clone()
+	c.tombstonesByAge, c.compacted, c.groups = s.tombstonesByAge.Clone(), s.compacted.Clone(), s.groups.Clone()
 	return c
 }
 
@@ -120,7 +120,7 @@ func (s *state) put(t *Topic) {
 	case TopicDeleting:
 		s.deleting.ReplaceOrInsert(uidEntry{t.UID, t})
 	case TopicImporting:
-		s.coming.ReplaceOrInsert(uidEntry{t.UID, t})
+		s.importing.ReplaceOrInsert(uidEntry{t.UID, t})
 	}
 }
 

@@ -118,7 +118,7 @@ func (t *Topic) endSealingRange(r *Range, now storage.Time) {
 // AppendLostTail adds seg to an unpublished range as a sealed segment that has
 // lost an unknown number of records after what is held.
 func (r *Range) AppendLostTail(seg Segment, held Held, now storage.Time) {
-	loss := giveUp(&seg, &SealSegment{End: held.End, DataBytes: held.DataBytes, Digest: held.Digest, Time: now})
+	loss := markTailLost(&seg, &SealSegment{End: held.End, DataBytes: held.DataBytes, Digest: held.Digest, Time: now})
 	seg.SealTime = now
 	seg.SealReason = SealOperator
 	r.Closed = append(slices.Clip(r.Closed), seg.With(Details{Loss: loss}))

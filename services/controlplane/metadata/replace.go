@@ -23,13 +23,13 @@ func (*ReplaceRanges) isCommand() {}
 
 func (s *state) replaceRanges(c *ReplaceRanges) Result {
 	if len(c.Ranges) < 1 || len(c.Ranges) > 2 {
-		return refuse(OutcomeInvalid, "neither one range nor two")
+		return reject(OutcomeInvalid, "neither one range nor two")
 	}
 	var t *Topic
 	old := make([]*Range, len(c.Ranges))
 	for i, id := range c.Ranges {
 		var refused Result
-		if t, old[i], refused = s.rangeOf(c.TopicName, c.Topic, id); t == nil {
+		if t, old[i], refused = s.findRange(c.TopicName, c.Topic, id); t == nil {
 			return refused
 		}
 	}
@@ -42,7 +42,7 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 	case detail != "":
 		return no(OutcomeInvalid, detail)
 	case ended && t.replacedBy(old, into):
-		return ofTopic(t, true)
+		return topicResult(t, true)
 	case ended:
 		return no(OutcomeConflict, "the range has ended, and others are in its place: see malachi range list "+t.Name)
 	case slices.ContainsFunc(old, func(r *Range) bool { return r.State == RangeSealing }):
@@ -62,7 +62,7 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 	parents := make([]Parent, len(old))
 	seq := t.lastSeq(old[0].ID.Timeline)
 	for i, r := range old {
-		ended, outcome, detail := rules.end(r, c.Seals)
+		ended, outcome, detail := rules.sealRange(r, c.Seals)
 		if ended == nil {
 			return no(outcome, detail)
 		}
@@ -80,7 +80,7 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 	}
 	next.owners = ownersOf(next.ranges)
 	s.put(&next)
-	return ofTopic(&next, false)
+	return topicResult(&next, false)
 }
 
 // successorSlices returns the slices of the new ranges, or the reason why there are none.
@@ -123,8 +123,8 @@ func (t *Topic) lastSeq(line storage.Timeline) uint32 {
 	return t.ranges[at].ID.Seq
 }
 
-// end returns the range sealed, along with its open segment.
-func (r *rules) end(old *Range, seals []*SealSegment) (ended *Range, why Outcome, detail string) {
+// sealRange returns the range sealed, along with its open segment.
+func (r *rules) sealRange(old *Range, seals []*SealSegment) (ended *Range, why Outcome, detail string) {
 	next := *old
 	next.State, next.Children = RangeSealed, nil
 	if old.Open == nil {
@@ -141,7 +141,7 @@ func (r *rules) end(old *Range, seals []*SealSegment) (ended *Range, why Outcome
 	if detail := r.malformedSeal(old.Open, c); detail != "" {
 		return nil, OutcomeInvalid, detail
 	}
-	sealed := closedBy(old, old.Open, c)
+	sealed := applySeal(old, old.Open, c)
 	next.Open, next.SealedEnd = nil, sealed.End
 	next.Closed = withSealed(next.Closed, sealed, r.rememberedSeals)
 	return &next, OutcomeOK, ""
@@ -176,13 +176,13 @@ func replaceToProto(c *ReplaceRanges) *intrav1.ReplaceRanges {
 	return p
 }
 
-func (d *decoder) replace(p *intrav1.ReplaceRanges) *ReplaceRanges {
+func (d *decoder) decodeReplace(p *intrav1.ReplaceRanges) *ReplaceRanges {
 	c := &ReplaceRanges{TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), AtMost: p.AtMost}
 	for _, id := range p.Ranges {
 		c.Ranges = append(c.Ranges, d.rangeID(id))
 	}
 	for _, seal := range p.Seals {
-		c.Seals = append(c.Seals, d.seal(seal))
+		c.Seals = append(c.Seals, d.decodeSeal(seal))
 	}
 	return c
 }

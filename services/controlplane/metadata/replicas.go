@@ -8,9 +8,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// updateReplicas changes the replica set of a sealed segment. A broker that is neither a replica nor incoming may delete its files.
+// decodeUpdateReplicas changes the replica set of a sealed segment. A broker that is neither a replica nor incoming may delete its files.
 func (s *state) updateReplicas(c *UpdateReplicas) Result {
-	t, r, seg, refused := s.closedSegment(c.TopicName, c.Topic, c.Segment)
+	t, r, seg, refused := s.findSealedSegment(c.TopicName, c.Topic, c.Segment)
 	if seg == nil {
 		return refused
 	}
@@ -54,7 +54,7 @@ func (s *state) updateReplicas(c *UpdateReplicas) Result {
 		if !holds && !comes {
 			return no(OutcomeConflict, "the broker holds no copy")
 		}
-		stay := seg.WantedCopies(cmp.Or(c.Wanted, int(seg.ReplicationFactor)))
+		stay := seg.WantedReplicas(cmp.Or(c.Wanted, int(seg.ReplicationFactor)))
 		switch {
 		case d.DeleteTime != 0:
 			stay = 0
@@ -69,13 +69,13 @@ func (s *state) updateReplicas(c *UpdateReplicas) Result {
 	if len(d.Incoming) == 0 {
 		d.Incoming = nil
 	}
-	next.Replicas = replicasOf(s.commons, next.Replicas)
+	next.Replicas = internReplicas(s.interner, next.Replicas)
 	next.ReplicaVersion++
-	return s.replaceClosed(t, r, s.commons.with(next, d))
+	return s.replaceSealed(t, r, s.interner.withDetails(next, d))
 }
 
 func (s *state) resolveSegment(c *ResolveSegment) Result {
-	t, r, seg, refused := s.closedSegment(c.TopicName, c.Topic, c.Segment)
+	t, r, seg, refused := s.findSealedSegment(c.TopicName, c.Topic, c.Segment)
 	if seg == nil {
 		return refused
 	}
@@ -95,7 +95,7 @@ func (s *state) resolveSegment(c *ResolveSegment) Result {
 		return res
 	case uint64(seg.ReplicaVersion) != c.ExpectVersion:
 		return no(OutcomeConflict, "the segment has changed since")
-	case c.LostFrom < seg.Base || from > end || from == end && !newPlaces(d.Loss, c.Places):
+	case c.LostFrom < seg.Base || from > end || from == end && !extendsLoss(d.Loss, c.Places):
 		return no(OutcomeInvalid, "the loss must begin in the segment, before what is lost already")
 	case !validPlaces(c.Places, seg.Base, from, c.DataBytes) || len(c.Places) > s.rules().maxLostPlaces:
 		return no(OutcomeInvalid, "malformed places of what is lost")
@@ -114,11 +114,11 @@ func (s *state) resolveSegment(c *ResolveSegment) Result {
 		}
 	}
 	next.ReplicaVersion++
-	return s.replaceClosed(t, r, next.With(d))
+	return s.replaceSealed(t, r, next.With(d))
 }
 
-// newPlaces reports whether places is a strict superset of the recorded losses.
-func newPlaces(was *Loss, places []LostPlace) bool {
+// extendsLoss reports whether places is a strict superset of the recorded losses.
+func extendsLoss(was *Loss, places []LostPlace) bool {
 	if was == nil {
 		return len(places) > 0
 	}
@@ -130,9 +130,9 @@ func newPlaces(was *Loss, places []LostPlace) bool {
 	return len(places) > len(was.Places)
 }
 
-// closedSegment finds a sealed segment, or returns nil and the rejection.
-func (s *state) closedSegment(name string, uid storage.TopicUID, id storage.SegmentID) (*Topic, *Range, *Segment, Result) {
-	t, r, refused := s.rangeOf(name, uid, id.Range)
+// findSealedSegment finds a sealed segment, or returns nil and the rejection.
+func (s *state) findSealedSegment(name string, uid storage.TopicUID, id storage.SegmentID) (*Topic, *Range, *Segment, Result) {
+	t, r, refused := s.findRange(name, uid, id.Range)
 	if t == nil {
 		return nil, nil, nil, refused
 	}
@@ -149,8 +149,8 @@ func (s *state) closedSegment(name string, uid storage.TopicUID, id storage.Segm
 	return t, r, seg, Result{}
 }
 
-// replaceClosed stores a new version of a sealed segment.
-func (s *state) replaceClosed(t *Topic, r *Range, seg *Segment) Result {
+// replaceSealed stores a new version of a sealed segment.
+func (s *state) replaceSealed(t *Topic, r *Range, seg *Segment) Result {
 	next := *r
 	next.Closed = slices.Clone(r.Closed) // older versions of the range keep theirs
 	i, _ := slices.BinarySearchFunc(next.Closed, seg.ID.Seq, func(s *Segment, seq uint32) int { return cmpUint32(s.ID.Seq, seq) })

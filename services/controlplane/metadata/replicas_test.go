@@ -96,19 +96,19 @@ func TestWantedCopiesFollowThePolicy(t *testing.T) {
 	refused(t, m, drop(brokerC, 3), OutcomeConflict)
 	must(t, m, drop(brokerC, 2)) // lowered
 	refused(t, m, drop(brokerB, 2), OutcomeConflict)
-	if n := seg().WantedCopies(5); n != 5 { // raised
+	if n := seg().WantedReplicas(5); n != 5 { // raised
 		t.Errorf("the policy wants 5 copies, the segment %d", n)
 	}
 	must(t, m, &RaiseAttempt{TopicName: "orders", Topic: uid(1), Segment: id})
 	must(t, m, mark(seg(), 1))
 	must(t, m, &DropLocal{TopicName: "orders", Topic: uid(1), Segment: id, ExpectVersion: uint64(seg().ReplicaVersion), Wanted: 1})
-	if n := seg().WantedCopies(3); n != 1 {
+	if n := seg().WantedReplicas(3); n != 1 {
 		t.Errorf("evicted to one copy, it wants %d", n)
 	}
 	must(t, m, drop(brokerB, 3))
 	refused(t, m, drop(brokerA, 3), OutcomeConflict)
 	must(t, m, &ForgetObject{TopicName: "orders", Topic: uid(1), Segment: id, Attempt: 1})
-	if n := seg().WantedCopies(3); n != 3 {
+	if n := seg().WantedReplicas(3); n != 3 {
 		t.Errorf("its object is given up, and it wants %d copies", n)
 	}
 }

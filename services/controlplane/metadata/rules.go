@@ -61,22 +61,22 @@ func rulesOf(level storage.Level) *rules {
 
 func (s *state) rules() *rules { return rulesOf(s.level) }
 
-// MostSegments returns the per-topic segment limit at a feature level. Expired segments count until they are removed from the metadata.
-func MostSegments(level storage.Level) int { return rulesOf(level).maxSegments }
+// MaxSegmentsAt returns the per-topic segment limit at a feature level. Expired segments count until they are removed from the metadata.
+func MaxSegmentsAt(level storage.Level) int { return rulesOf(level).maxSegments }
 
-// allowed lists rule sets, one of which must accept a decoded value: the current one for a command, and also earlier ones for a snapshot. An empty list accepts everything.
-type allowed []rules
+// ruleSets lists rule sets, one of which must accept a decoded value: the current one for a command, and also earlier ones for a snapshot. An empty list accepts everything.
+type ruleSets []rules
 
-func allowedAt(level storage.Level) allowed {
+func allowedAt(level storage.Level) ruleSets {
 	upTo := allowedUpTo(level)
 	return upTo[len(upTo)-1:]
 }
 
-func allowedUpTo(level storage.Level) allowed {
+func allowedUpTo(level storage.Level) ruleSets {
 	return byLevel[:min(max(int(level), 1), len(byLevel))]
 }
 
-func (a allowed) by(rule func(*rules) bool) bool {
+func (a ruleSets) accepts(rule func(*rules) bool) bool {
 	for i := range a {
 		if rule(&a[i]) {
 			return true

@@ -21,7 +21,7 @@ func TestRulesAreFrozen(t *testing.T) {
 	var b strings.Builder
 	fmt.Fprintf(&b, "# The bounds of each level. Those of a released one never change: other values belong to a new level.\nevery level\n"+
 		"  MaxReplicas %d\n  goneSpan %d\n  maxArcs %d\n  MaxDepth %d\n  MaxOffset %d\n  MaxBatchBytes %d\n  MaxBatchRecords %d\n  BatchHeaderBytes %d\n",
-		MaxReplicas, uint64(goneSpan), maxArcs, storage.MaxDepth, uint64(storage.MaxOffset), storage.MaxBatchBytes, storage.MaxBatchRecords, storage.BatchHeaderBytes)
+		MaxReplicas, uint64(lostOffsetGap), maxArcs, storage.MaxDepth, uint64(storage.MaxOffset), storage.MaxBatchBytes, storage.MaxBatchRecords, storage.BatchHeaderBytes)
 	for i, r := range byLevel {
 		fmt.Fprintf(&b, "level %d\n", i+1)
 		for at, v := 0, reflect.ValueOf(r); at < v.NumField(); at++ {

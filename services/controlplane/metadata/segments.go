@@ -7,16 +7,16 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// rangeOf finds the topic and range of a segment command. It rejects a range of a different topic, whose lock the proposer did not hold.
-func (s *state) rangeOf(name string, uid storage.TopicUID, id storage.RangeID) (*Topic, *Range, Result) {
+// findRange finds the topic and range of a segment command. It rejects a range of a different topic, whose lock the proposer did not hold.
+func (s *state) findRange(name string, uid storage.TopicUID, id storage.RangeID) (*Topic, *Range, Result) {
 	t := s.topic(uid)
 	switch {
 	case t == nil:
-		return nil, nil, refuse(OutcomeNotFound, "no topic of this uid")
+		return nil, nil, reject(OutcomeNotFound, "no topic of this uid")
 	case t.Name != name:
-		return nil, nil, refuse(OutcomeTopicMismatch, "the uid belongs to a topic of another name")
+		return nil, nil, reject(OutcomeTopicMismatch, "the uid belongs to a topic of another name")
 	case id.Topic != uid:
-		return nil, nil, refuse(OutcomeTopicMismatch, "the range belongs to another topic")
+		return nil, nil, reject(OutcomeTopicMismatch, "the range belongs to another topic")
 	}
 	r := t.Range(id)
 	if r == nil {
@@ -26,14 +26,14 @@ func (s *state) rangeOf(name string, uid storage.TopicUID, id storage.RangeID) (
 }
 
 func (s *state) openSegment(c *OpenSegment) Result {
-	t, r, refused := s.rangeOf(c.TopicName, c.Topic, c.Range)
+	t, r, refused := s.findRange(c.TopicName, c.Topic, c.Range)
 	if t == nil {
 		return refused
 	}
 	if seg := r.Segment(c.Seq); seg != nil && seg.openedBy(c.Nonce) {
 		return Result{Outcome: OutcomeOK, Already: true, UID: t.UID, MetaVersion: t.MetaVersion, Segment: seg}
 	}
-	next, refused := s.opened(t, r, c)
+	next, refused := s.withOpenSegment(t, r, c)
 	if next == nil {
 		return refused
 	}
@@ -42,8 +42,8 @@ func (s *state) openSegment(c *OpenSegment) Result {
 	return Result{Outcome: OutcomeOK, UID: t.UID, MetaVersion: t.MetaVersion, Segment: next.Open}
 }
 
-// opened returns r with the segment that c opens, or why it may not be opened.
-func (s *state) opened(t *Topic, r *Range, c *OpenSegment) (*Range, Result) {
+// withOpenSegment returns r with the segment that c opens, or why it may not be opened.
+func (s *state) withOpenSegment(t *Topic, r *Range, c *OpenSegment) (*Range, Result) {
 	conflict := func(detail string) (*Range, Result) {
 		return nil, Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Segment: r.Open, Detail: detail}
 	}
@@ -67,7 +67,7 @@ func (s *state) opened(t *Topic, r *Range, c *OpenSegment) (*Range, Result) {
 	next := *r
 	next.NextSegment++
 	next.Open = Segment{ID: storage.SegmentID{Range: r.ID, Seq: c.Seq}, State: SegmentOpen, Base: c.Base,
-		Replicas: replicasOf(s.commons, c.Replicas), Quorum: uint8(c.Quorum), ReplicationFactor: uint8(c.ReplicationFactor), CreateTime: c.Time,
+		Replicas: internReplicas(s.interner, c.Replicas), Quorum: uint8(c.Quorum), ReplicationFactor: uint8(c.ReplicationFactor), CreateTime: c.Time,
 	}.With(Details{PrimaryBoot: c.PrimaryBoot, OpenNonce: c.Nonce, Header: slices.Clone(c.Header)})
 	return &next, Result{}
 }
@@ -106,7 +106,7 @@ func (r *rules) malformedOpen(c *OpenSegment) string {
 }
 
 func (s *state) sealSegment(c *SealSegment) Result {
-	t, r, refused := s.rangeOf(c.TopicName, c.Topic, c.Segment.Range)
+	t, r, refused := s.findRange(c.TopicName, c.Topic, c.Segment.Range)
 	if t == nil {
 		return refused
 	}
@@ -120,7 +120,7 @@ func (s *state) sealSegment(c *SealSegment) Result {
 	if detail := s.rules().malformedSeal(seg, c); detail != "" {
 		return Result{Outcome: OutcomeInvalid, UID: t.UID, MetaVersion: t.MetaVersion, Detail: detail}
 	}
-	sealed := closedBy(r, seg, c)
+	sealed := applySeal(r, seg, c)
 	next := *r
 	next.Open, next.SealedEnd = nil, sealed.End
 	next.Closed = withSealed(next.Closed, sealed, s.rules().rememberedSeals)
@@ -128,7 +128,7 @@ func (s *state) sealSegment(c *SealSegment) Result {
 	rng := &next
 	if c.Next != nil {
 		// The seal applies even if the next segment cannot be opened, for example because the topic is being deleted.
-		withNext, why := s.opened(t, rng, c.Next)
+		withNext, why := s.withOpenSegment(t, rng, c.Next)
 		if withNext != nil {
 			rng, res.Next = withNext, withNext.Open
 		} else {
@@ -145,12 +145,12 @@ func (s *state) sealSegment(c *SealSegment) Result {
 	return res
 }
 
-// closedBy returns the open segment of r as sealed by c.
-func closedBy(r *Range, seg *Segment, c *SealSegment) *Segment {
+// applySeal returns the open segment of r as sealed by c.
+func applySeal(r *Range, seg *Segment, c *SealSegment) *Segment {
 	sealed, d := *seg, seg.Details()
 	sealed.State, sealed.End, sealed.SealTime, sealed.SealReason = SegmentSealed, c.End, c.Time, c.Reason
 	sealed.DataBytes, sealed.Digest, sealed.LocalWanted = c.DataBytes, c.Digest, MaxReplicas
-	sealed.Thin = len(c.Gone) == 0 && voters(seg, c.Votes, nil) < int(seg.Quorum) // with lost replicas, the operator has accepted the risk
+	sealed.Thin = len(c.Gone) == 0 && countVotes(seg, c.Votes, nil) < int(seg.Quorum) // with lost replicas, the operator has accepted the risk
 	d.SealNonce, d.ProducerTableDigest, d.ProducerTableBytes = c.Nonce, c.ProducerTableDigest, c.ProducerTableBytes
 	d.Header = nil // every replica file has it, and repair copies whole files
 	if c.End == storage.EndBefore(seg.Base) {
@@ -161,7 +161,7 @@ func closedBy(r *Range, seg *Segment, c *SealSegment) *Segment {
 		}
 	}
 	if len(c.Gone) > 0 {
-		d.Loss = giveUp(&sealed, c)
+		d.Loss = markTailLost(&sealed, c)
 	}
 	return sealed.With(d)
 }
@@ -180,8 +180,8 @@ func recordedSeal(t *Topic, r *Range, seg *Segment, c *SealSegment) Result {
 	return res
 }
 
-// voters counts the distinct replicas of seg that are in brokers and not in except.
-func voters(seg *Segment, brokers, except []storage.BrokerID) (n int) {
+// countVotes counts the distinct replicas of seg that are in brokers and not in except.
+func countVotes(seg *Segment, brokers, except []storage.BrokerID) (n int) {
 	for i, b := range brokers {
 		if slices.Contains(seg.Replicas, b) && !slices.Contains(brokers[:i], b) && !slices.Contains(except, b) {
 			n++
@@ -190,13 +190,13 @@ func voters(seg *Segment, brokers, except []storage.BrokerID) (n int) {
 	return n
 }
 
-// goneSpan is the offset gap added after a segment whose replicas were declared lost. Consumers may have read lost records, so their offsets must not be reused. It exceeds the capacity of any segment.
-const goneSpan = 1 << 40
+// lostOffsetGap is the offset gap added after a segment whose replicas were declared lost. Consumers may have read lost records, so their offsets must not be reused. It exceeds the capacity of any segment.
+const lostOffsetGap = 1 << 40
 
-// giveUp marks a seal as having lost an unknown number of trailing records, and returns the loss.
-func giveUp(sealed *Segment, c *SealSegment) *Loss {
+// markTailLost marks a seal as having lost an unknown number of trailing records, and returns the loss.
+func markTailLost(sealed *Segment, c *SealSegment) *Loss {
 	sealed.State, sealed.DataBytes, sealed.Digest = SegmentSealed, c.DataBytes, c.Digest
-	sealed.End = storage.EndBefore(min(c.End.Next(), storage.MaxOffset-goneSpan) + goneSpan)
+	sealed.End = storage.EndBefore(min(c.End.Next(), storage.MaxOffset-lostOffsetGap) + lostOffsetGap)
 	return &Loss{From: c.End.Next(), DataBytes: c.DataBytes, Digest: c.Digest, Time: c.Time, Nonce: c.Nonce}
 }
 
@@ -217,11 +217,11 @@ func (r *rules) malformedSeal(seg *Segment, c *SealSegment) string {
 	if len(c.Gone) > 0 && c.Reason != SealOperator {
 		return "only an operator gives replicas up"
 	}
-	votes := voters(seg, c.Votes, c.Gone)
+	votes := countVotes(seg, c.Votes, c.Gone)
 	if votes == 0 && c.End > storage.EndBefore(seg.Base) {
 		return "an end without a vote"
 	}
-	votes += voters(seg, c.Gone, nil)
+	votes += countVotes(seg, c.Gone, nil)
 	if votes < seg.N()-int(seg.Quorum)+1 {
 		return "fewer votes than the seal quorum"
 	}

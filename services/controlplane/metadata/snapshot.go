@@ -40,16 +40,16 @@ type frameWriter struct {
 	err error
 }
 
-func (w *frameWriter) frame(kind byte, m proto.Message) {
+func (w *frameWriter) writeFrame(kind byte, m proto.Message) {
 	b, err := deterministic.Marshal(m)
 	if err != nil {
 		w.fail(err)
 		return
 	}
-	w.raw(kind, b)
+	w.writeRaw(kind, b)
 }
 
-func (w *frameWriter) raw(kind byte, b []byte) {
+func (w *frameWriter) writeRaw(kind byte, b []byte) {
 	if w.err != nil {
 		return
 	}
@@ -72,25 +72,25 @@ func (v *View) WriteSnapshot(out io.Writer) error {
 	st := &v.st
 	w := &frameWriter{w: bufio.NewWriterSize(out, 64<<10), sum: crc32.New(castagnoli)}
 	h := &intrav1.MetadataSnapshotHeader{Level: uint32(st.level), Vnode: st.vnode, RingVersion: st.ringVersion,
-		Arcs: arcsToProto(st.arcs), Topics: uint64(st.byUID.Len()), Tombstones: uint64(st.tombs.Len()), Buried: uint64(st.buried.Len()),
+		Arcs: arcsToProto(st.arcs), Topics: uint64(st.byUID.Len()), Tombstones: uint64(st.tombs.Len()), Buried: uint64(st.compacted.Len()),
 		Groups: uint64(st.groups.Len())}
 	if !st.cluster.IsZero() {
 		h.ClusterId = st.cluster[:]
 	}
-	w.frame(frameHeader, h)
+	w.writeFrame(frameHeader, h)
 	st.byUID.Ascend(func(e uidEntry) bool {
-		w.topic(e.topic)
+		w.writeTopic(e.topic)
 		return w.err == nil
 	})
 	st.tombs.Ascend(func(e tombEntry) bool {
 		t := e.tomb
-		w.frame(frameTombstone, &intrav1.TombstoneRecord{Uid: t.UID[:], Name: t.Name, Nonce: t.Nonce[:], DeleteNonce: t.DeleteNonce[:],
+		w.writeFrame(frameTombstone, &intrav1.TombstoneRecord{Uid: t.UID[:], Name: t.Name, Nonce: t.Nonce[:], DeleteNonce: t.DeleteNonce[:],
 			DeleteTime: int64(t.DeleteTime), MetaVersion: t.MetaVersion})
 		return w.err == nil
 	})
-	w.buried(st)
-	w.groups(st)
-	w.raw(frameEnd, binary.LittleEndian.AppendUint32(nil, w.sum.Sum32()))
+	w.writeCompacted(st)
+	w.writeGroups(st)
+	w.writeRaw(frameEnd, binary.LittleEndian.AppendUint32(nil, w.sum.Sum32()))
 	if w.err == nil {
 		w.err = w.w.Flush()
 	}
@@ -100,11 +100,11 @@ func (v *View) WriteSnapshot(out io.Writer) error {
 	return nil
 }
 
-func (w *frameWriter) topic(t *Topic) {
-	w.frame(frameTopic, topicToProto(t))
+func (w *frameWriter) writeTopic(t *Topic) {
+	w.writeFrame(frameTopic, topicToProto(t))
 	for _, r := range t.ranges {
-		w.frame(frameRange, rangeToProto(r))
-		w.segments(r)
+		w.writeFrame(frameRange, rangeToProto(r))
+		w.writeSegments(r)
 	}
 }
 
@@ -134,11 +134,11 @@ func rangeToProto(r *Range) *intrav1.RangeRecord {
 	return p
 }
 
-func (w *frameWriter) segments(r *Range) {
+func (w *frameWriter) writeSegments(r *Range) {
 	chunk, size := &intrav1.SegmentRecords{}, 0
 	flush := func() {
 		if len(chunk.Segments) > 0 {
-			w.frame(frameSegments, chunk)
+			w.writeFrame(frameSegments, chunk)
 		}
 		chunk, size = &intrav1.SegmentRecords{}, 0
 	}
@@ -164,7 +164,7 @@ func (m *Machine) Restore(in io.Reader) error {
 		return m.stopped
 	}
 	r := &frameReader{r: bufio.NewReaderSize(in, 64<<10), sum: crc32.New(castagnoli)}
-	st, err := r.state(m.understood)
+	st, err := r.readState(m.understood)
 	if err != nil {
 		m.stopped = fmt.Errorf("restore metadata snapshot: %w", err)
 		return m.stopped
@@ -180,8 +180,8 @@ type frameReader struct {
 	buf  []byte
 	have bool
 
-	commons *commons // of the state that is read
-	allowed allowed
+	interner *interner // of the state that is read
+	allowed  ruleSets
 }
 
 func corrupt(format string, args ...any) error {
@@ -220,8 +220,8 @@ func eof(err error) error {
 	return err
 }
 
-// take reads the next frame, which must be of this kind.
-func (r *frameReader) take(kind byte, into proto.Message) error {
+// readFrame reads the next frame, which must be of this kind.
+func (r *frameReader) readFrame(kind byte, into proto.Message) error {
 	k, err := r.peek()
 	if err != nil {
 		return err
@@ -236,16 +236,16 @@ func (r *frameReader) take(kind byte, into proto.Message) error {
 	return nil
 }
 
-func (r *frameReader) state(understood storage.Level) (state, error) {
+func (r *frameReader) readState(understood storage.Level) (state, error) {
 	var h intrav1.MetadataSnapshotHeader
-	if err := r.take(frameHeader, &h); err != nil {
+	if err := r.readFrame(frameHeader, &h); err != nil {
 		return state{}, err
 	}
 	if l := storage.Level(h.Level); l > understood {
 		return state{}, fmt.Errorf("requires feature level %d, but this version supports %d: %w", l, understood, storage.ErrNewerFormat)
 	}
 	st := newState()
-	r.commons, r.allowed = st.commons, allowedUpTo(storage.Level(h.Level))
+	r.interner, r.allowed = st.interner, allowedUpTo(storage.Level(h.Level))
 	st.level, st.vnode, st.ringVersion, st.arcs = storage.Level(h.Level), h.Vnode, h.RingVersion, arcsFromProto(h.Arcs)
 	if len(st.arcs) == 0 {
 		st.arcs = nil
@@ -254,30 +254,30 @@ func (r *frameReader) state(understood storage.Level) (state, error) {
 	} else {
 		st.cluster = storage.ClusterID(h.ClusterId)
 	}
-	if !r.allowed.by(func(r *rules) bool { return h.Topics <= uint64(r.maxTopics) }) {
+	if !r.allowed.accepts(func(r *rules) bool { return h.Topics <= uint64(r.maxTopics) }) {
 		return state{}, corrupt("%d topics", h.Topics)
 	}
 	for range h.Topics {
-		t, err := r.topic()
+		t, err := r.readTopic()
 		if err != nil {
 			return state{}, err
 		}
 		st.put(t)
-		st.remember(t.UID, t.Name, t.Nonce, t.DeleteNonce)
+		st.indexNonces(t.UID, t.Name, t.Nonce, t.DeleteNonce)
 	}
 	for range h.Tombstones {
-		if err := r.tombstone(&st); err != nil {
+		if err := r.readTombstone(&st); err != nil {
 			return state{}, err
 		}
 	}
-	if err := r.buried(&st, h.Buried); err != nil {
+	if err := r.readCompacted(&st, h.Buried); err != nil {
 		return state{}, err
 	}
-	if err := r.groups(&st, h.Groups); err != nil {
+	if err := r.readGroups(&st, h.Groups); err != nil {
 		return state{}, err
 	}
 	if uint64(st.byUID.Len()) != h.Topics || uint64(st.tombs.Len()) != h.Tombstones ||
-		st.byName.Len()+st.deleting.Len()+st.coming.Len() != st.byUID.Len() {
+		st.byName.Len()+st.deleting.Len()+st.importing.Len() != st.byUID.Len() {
 		return state{}, corrupt("duplicate topic")
 	}
 	want := r.sum.Sum32()
@@ -289,17 +289,17 @@ func (r *frameReader) state(understood storage.Level) (state, error) {
 	return st, nil
 }
 
-// remember builds the nonce index.
-func (s *state) remember(uid storage.TopicUID, name string, create, del Nonce) {
+// indexNonces builds the nonce index.
+func (s *state) indexNonces(uid storage.TopicUID, name string, create, del Nonce) {
 	s.nonces.ReplaceOrInsert(nonceEntry{name: name, nonce: create, uid: uid})
 	if !del.IsZero() {
 		s.nonces.ReplaceOrInsert(nonceEntry{name: name, nonce: del, delete: true, uid: uid})
 	}
 }
 
-func (r *frameReader) tombstone(st *state) error {
+func (r *frameReader) readTombstone(st *state) error {
 	var p intrav1.TombstoneRecord
-	if err := r.take(frameTombstone, &p); err != nil {
+	if err := r.readFrame(frameTombstone, &p); err != nil {
 		return err
 	}
 	d := decoder{}
@@ -308,23 +308,23 @@ func (r *frameReader) tombstone(st *state) error {
 	if d.bad {
 		return corrupt("tombstone")
 	}
-	st.entomb(t)
-	st.remember(t.UID, t.Name, t.Nonce, t.DeleteNonce)
+	st.addTombstone(t)
+	st.indexNonces(t.UID, t.Name, t.Nonce, t.DeleteNonce)
 	return nil
 }
 
-func (r *frameReader) topic() (*Topic, error) {
+func (r *frameReader) readTopic() (*Topic, error) {
 	var p intrav1.TopicRecord
-	if err := r.take(frameTopic, &p); err != nil {
+	if err := r.readFrame(frameTopic, &p); err != nil {
 		return nil, err
 	}
 	d := decoder{}
-	t := d.topic(&p)
-	if d.bad || !r.allowed.by(func(r *rules) bool { return int(p.Ranges) <= r.maxRanges }) {
+	t := d.decodeTopic(&p)
+	if d.bad || !r.allowed.accepts(func(r *rules) bool { return int(p.Ranges) <= r.maxRanges }) {
 		return nil, corrupt("topic %.40q", p.Name)
 	}
 	for range p.Ranges {
-		rng, err := r.rangeOf(t)
+		rng, err := r.readRange(t)
 		if err != nil {
 			return nil, err
 		}
@@ -339,23 +339,23 @@ func (r *frameReader) topic() (*Topic, error) {
 	return t, nil
 }
 
-func (r *frameReader) rangeOf(t *Topic) (*Range, error) {
+func (r *frameReader) readRange(t *Topic) (*Range, error) {
 	var p intrav1.RangeRecord
-	if err := r.take(frameRange, &p); err != nil {
+	if err := r.readFrame(frameRange, &p); err != nil {
 		return nil, err
 	}
-	d := decoder{commons: r.commons, allowed: r.allowed}
-	rng := d.rangeRecord(&p, t.UID)
-	if d.bad || !r.allowed.by(func(r *rules) bool { return int(p.Segments) <= r.maxSegments }) {
+	d := decoder{interner: r.interner, allowed: r.allowed}
+	rng := d.decodeRange(&p, t.UID)
+	if d.bad || !r.allowed.accepts(func(r *rules) bool { return int(p.Segments) <= r.maxSegments }) {
 		return nil, corrupt("range %s", rng.ID)
 	}
 	for have := 0; have < int(p.Segments); {
 		var chunk intrav1.SegmentRecords
-		if err := r.take(frameSegments, &chunk); err != nil {
+		if err := r.readFrame(frameSegments, &chunk); err != nil {
 			return nil, err
 		}
 		for _, sp := range chunk.Segments {
-			s := d.segment(sp, rng.ID)
+			s := d.decodeSegment(sp, rng.ID)
 			if d.bad || rng.Open != nil {
 				return nil, corrupt("a segment of range %s", rng.ID)
 			}
@@ -376,10 +376,10 @@ func (r *frameReader) rangeOf(t *Topic) (*Range, error) {
 	return rng, nil
 }
 
-// topic decodes a topic without its ranges.
-func (d *decoder) topic(p *intrav1.TopicRecord) *Topic {
+// decodeTopic decodes a topic without its ranges.
+func (d *decoder) decodeTopic(p *intrav1.TopicRecord) *Topic {
 	t := &Topic{UID: storage.TopicUID(d.id(p.Uid)), Name: p.Name, Nonce: Nonce(d.id(p.Nonce)), CreateTime: storage.Time(p.CreateTime),
-		Labels: d.labels(p.Labels), DeletionProtection: p.DeletionProtection, InitialRanges: int(p.InitialRanges),
+		Labels: d.decodeLabels(p.Labels), DeletionProtection: p.DeletionProtection, InitialRanges: int(p.InitialRanges),
 		MetaVersion: p.MetaVersion, State: TopicState(p.State), DeleteTime: storage.Time(p.DeleteTime), createdWith: p.CreatedWith, Policy: p.Policy,
 		RestoreTime: storage.Time(p.RestoreTime), CorrectedUntil: storage.Time(p.CorrectedUntil)}
 	if len(p.DeleteNonce) > 0 {
@@ -394,8 +394,8 @@ func (d *decoder) topic(p *intrav1.TopicRecord) *Topic {
 	return t
 }
 
-// rangeRecord decodes a range without its segments.
-func (d *decoder) rangeRecord(p *intrav1.RangeRecord, topic storage.TopicUID) *Range {
+// decodeRange decodes a range without its segments.
+func (d *decoder) decodeRange(p *intrav1.RangeRecord, topic storage.TopicUID) *Range {
 	r := &Range{ID: storage.RangeID{Topic: topic, Timeline: storage.Timeline(p.Timeline), Seq: p.Seq},
 		Slice: storage.Slice{Prefix: p.SlicePrefix, Depth: uint8(min(p.SliceDepth, 255))}, State: RangeState(p.State),
 		Start: storage.Offset(p.Start), SealedEnd: storage.End(p.SealedEnd), NextSegment: p.NextSegment, Restored: p.Restored,

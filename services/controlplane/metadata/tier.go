@@ -10,9 +10,9 @@ import (
 // MaxBucketURL bounds the URL of a bucket, in bytes.
 const MaxBucketURL = 1024
 
-// tiered finds a sealed segment that tier commands may change.
-func (s *state) tiered(name string, uid storage.TopicUID, id storage.SegmentID) (*Topic, *Range, *Segment, Result) {
-	t, r, seg, refused := s.closedSegment(name, uid, id)
+// findTierableSegment finds a sealed segment that tier commands may change.
+func (s *state) findTierableSegment(name string, uid storage.TopicUID, id storage.SegmentID) (*Topic, *Range, *Segment, Result) {
+	t, r, seg, refused := s.findSealedSegment(name, uid, id)
 	if seg == nil {
 		return nil, nil, nil, refused
 	}
@@ -29,11 +29,11 @@ func (s *state) tiered(name string, uid storage.TopicUID, id storage.SegmentID) 
 }
 
 func (s *state) raiseAttempt(c *RaiseAttempt) Result {
-	t, r, seg, res := s.tiered(c.TopicName, c.Topic, c.Segment)
+	t, r, seg, res := s.findTierableSegment(c.TopicName, c.Topic, c.Segment)
 	switch {
 	case seg == nil:
 		return res
-	case seg.owned() && !c.Renew:
+	case seg.hasCurrentObject() && !c.Renew:
 		res.Detail = "the segment has an object"
 		return res
 	case !seg.HasData():
@@ -49,11 +49,11 @@ func (s *state) raiseAttempt(c *RaiseAttempt) Result {
 	next := *seg
 	next.Attempt++
 	next.Uploading = true
-	return s.replaceClosed(t, r, &next)
+	return s.replaceSealed(t, r, &next)
 }
 
 func (s *state) markTiered(c *MarkTiered) Result {
-	t, r, seg, res := s.tiered(c.TopicName, c.Topic, c.Segment)
+	t, r, seg, res := s.findTierableSegment(c.TopicName, c.Topic, c.Segment)
 	if seg == nil {
 		return res
 	}
@@ -62,10 +62,10 @@ func (s *state) markTiered(c *MarkTiered) Result {
 	case c.Attempt == 0 || c.Bucket == "" || len(c.Bucket) > s.rules().maxBucketURL || c.ObjectBytes <= c.DataBytes:
 		res.Outcome, res.Detail = OutcomeInvalid, "no attempt or bucket, or an object without a footer"
 		return res
-	case seg.owned() && seg.Object.Attempt == c.Attempt && seg.Object.Bytes == c.ObjectBytes && seg.Object.Bucket == c.Bucket:
+	case seg.hasCurrentObject() && seg.Object.Attempt == c.Attempt && seg.Object.Bytes == c.ObjectBytes && seg.Object.Bucket == c.Bucket:
 		res.Outcome, res.Already = OutcomeOK, true
 		return res
-	case seg.owned() && !seg.Uploading: // otherwise it is being replaced
+	case seg.hasCurrentObject() && !seg.Uploading: // otherwise it is being replaced
 		res.Detail = "the segment has an object"
 		return res
 	case seg.Attempt != c.Attempt || !seg.Uploading:
@@ -81,12 +81,14 @@ func (s *state) markTiered(c *MarkTiered) Result {
 	if l := seg.Loss(); l != nil {
 		at = max(at, l.Time+1) // the object must postdate the loss despite clock skew
 	}
-	next.Object = &Object{Attempt: c.Attempt, Bytes: c.ObjectBytes, Time: at, Place: s.commons.placeOf(placeKey{bucket: c.Bucket})}
-	return s.replaceClosed(t, r, &next)
+	next.Object = &Object{Attempt: c.Attempt, Bytes: c.ObjectBytes, Time: at, Place: s.interner.internPlace(placeKey{bucket: c.Bucket})}
+	return s.replaceSealed(t, r, &next)
 }
 
-// owned reports whether the segment has an up-to-date object of its own, as opposed to a restored or outdated one.
-func (s *Segment) owned() bool { return s.Object != nil && s.Object.Origin == nil && !s.Outdated() }
+// hasCurrentObject reports whether the segment has an up-to-date object of its own, as opposed to a restored or outdated one.
+func (s *Segment) hasCurrentObject() bool {
+	return s.Object != nil && s.Object.Origin == nil && !s.Outdated()
+}
 
 // Outdated reports whether the segment's object predates its recorded loss.
 func (s *Segment) Outdated() bool {
@@ -95,7 +97,7 @@ func (s *Segment) Outdated() bool {
 }
 
 func (s *state) forgetObject(c *ForgetObject) Result {
-	t, r, seg, res := s.tiered(c.TopicName, c.Topic, c.Segment)
+	t, r, seg, res := s.findTierableSegment(c.TopicName, c.Topic, c.Segment)
 	switch {
 	case seg == nil:
 		return res
@@ -112,11 +114,11 @@ func (s *state) forgetObject(c *ForgetObject) Result {
 	next := *seg
 	next.Object = nil              // with no upload in progress, the name is now obsolete
 	next.LocalWanted = MaxReplicas // restore full local replication
-	return s.replaceClosed(t, r, &next)
+	return s.replaceSealed(t, r, &next)
 }
 
 func (s *state) dropLocal(c *DropLocal) Result {
-	t, r, seg, res := s.tiered(c.TopicName, c.Topic, c.Segment)
+	t, r, seg, res := s.findTierableSegment(c.TopicName, c.Topic, c.Segment)
 	switch {
 	case seg == nil:
 		return res
@@ -136,11 +138,11 @@ func (s *state) dropLocal(c *DropLocal) Result {
 	next := *seg
 	next.LocalWanted = uint8(c.Wanted)
 	next.ReplicaVersion++
-	return s.replaceClosed(t, r, &next)
+	return s.replaceSealed(t, r, &next)
 }
 
 func (s *state) advanceStart(c *AdvanceStart) Result {
-	t, r, refused := s.rangeOf(c.TopicName, c.Topic, c.Range)
+	t, r, refused := s.findRange(c.TopicName, c.Topic, c.Range)
 	if t == nil {
 		return refused
 	}
@@ -159,7 +161,7 @@ func (s *state) advanceStart(c *AdvanceStart) Result {
 		reached = seg.End.Next() == c.Start
 		if d := seg.Details(); d.DeleteTime == 0 {
 			d.DeleteTime = max(c.Time, 1)
-			next.Closed[i] = s.commons.with(*seg, d)
+			next.Closed[i] = s.interner.withDetails(*seg, d)
 		}
 	}
 	if !reached {
@@ -176,9 +178,9 @@ func (s *state) correctTimes(c *CorrectTimes) Result {
 	t := s.topic(c.Topic)
 	switch {
 	case t == nil:
-		return refuse(OutcomeNotFound, "no topic of this uid")
+		return reject(OutcomeNotFound, "no topic of this uid")
 	case t.Name != c.TopicName:
-		return refuse(OutcomeTopicMismatch, "the uid belongs to a topic of another name")
+		return reject(OutcomeTopicMismatch, "the uid belongs to a topic of another name")
 	}
 	res := Result{Outcome: OutcomeOK, UID: t.UID, MetaVersion: t.MetaVersion}
 	right := func(at storage.Time) storage.Time {
@@ -196,7 +198,7 @@ func (s *state) correctTimes(c *CorrectTimes) Result {
 			return at
 		}
 	}
-	next, changed := t.withTimes(right, s.commons)
+	next, changed := t.withTimes(right, s.interner)
 	if !ahead {
 		next.CorrectedUntil = right(t.CorrectedUntil)
 		changed = changed || next.CorrectedUntil != t.CorrectedUntil
@@ -217,7 +219,7 @@ func (s *state) correctTimes(c *CorrectTimes) Result {
 }
 
 // withTimes returns the topic with adjusted restore and segment timestamps.
-func (t *Topic) withTimes(right func(storage.Time) storage.Time, c *commons) (_ *Topic, changed bool) {
+func (t *Topic) withTimes(right func(storage.Time) storage.Time, c *interner) (_ *Topic, changed bool) {
 	next := *t
 	next.MetaVersion++
 	next.RestoreTime = right(t.RestoreTime)
@@ -230,7 +232,7 @@ func (t *Topic) withTimes(right func(storage.Time) storage.Time, c *commons) (_ 
 			now, d := *seg, seg.Details()
 			now.CreateTime, now.SealTime, d.DeleteTime = right(now.CreateTime), right(now.SealTime), right(d.DeleteTime)
 			if now.CreateTime != seg.CreateTime || now.SealTime != seg.SealTime || d.DeleteTime != seg.DeleteTime() {
-				other.Closed[k], changed = c.with(now, d), true
+				other.Closed[k], changed = c.withDetails(now, d), true
 			}
 		}
 		next.ranges[i] = &other
@@ -240,7 +242,7 @@ func (t *Topic) withTimes(right func(storage.Time) storage.Time, c *commons) (_ 
 }
 
 func (s *state) forgetSegments(c *ForgetSegments) Result {
-	t, r, refused := s.rangeOf(c.TopicName, c.Topic, c.Range)
+	t, r, refused := s.findRange(c.TopicName, c.Topic, c.Range)
 	if t == nil {
 		return refused
 	}
@@ -273,12 +275,12 @@ type Name struct {
 	OfTopic bool
 }
 
-// Condemned returns why a name is permanently obsolete, or "" if it must be kept. MarkTiered always rejects an obsolete name, so deleting it is safe regardless of clocks. Names of unknown topics are not obsolete. since is when the name became obsolete, or 0 if unknown.
-func (v *View) Condemned(n Name) (why string, since storage.Time) {
+// ObsoleteReason returns why a name is permanently obsolete, or "" if it must be kept. MarkTiered always rejects an obsolete name, so deleting it is safe regardless of clocks. Names of unknown topics are not obsolete. since is when the name became obsolete, or 0 if unknown.
+func (v *View) ObsoleteReason(n Name) (why string, since storage.Time) {
 	if e, ok := v.st.tombs.Get(tombEntry{uid: n.Segment.Range.Topic}); ok && e.tomb != nil {
 		return "its topic was deleted", e.tomb.DeleteTime
 	}
-	if v.st.buried.Has(n.Segment.Range.Topic) {
+	if v.st.compacted.Has(n.Segment.Range.Topic) {
 		return "its topic was deleted", 0
 	}
 	t := v.st.topic(n.Segment.Range.Topic)
@@ -349,8 +351,8 @@ func tierToProto(cmd Command, p *intrav1.MetadataCommand) bool {
 	return true
 }
 
-// tier decodes the tiering commands, and returns nil for any other.
-func (d *decoder) tier(body any) Command {
+// decodeTierCommand decodes the tiering commands, and returns nil for any other.
+func (d *decoder) decodeTierCommand(body any) Command {
 	switch b := body.(type) {
 	case *intrav1.MetadataCommand_RaiseAttempt:
 		c := b.RaiseAttempt

@@ -102,7 +102,7 @@ func TestBadObjectIsReplaced(t *testing.T) {
 	must(t, m, mark(segmentOf(m, 0), 1))
 	must(t, m, &ForgetObject{TopicName: "orders", Topic: uid(1), Segment: segmentOf(m, 0).ID, Attempt: 1})
 	refused(t, m, mark(segmentOf(m, 0), 1), OutcomeConflict)
-	if why, _ := m.View().Condemned(Name{Segment: segmentOf(m, 0).ID, Attempt: 1}); why == "" {
+	if why, _ := m.View().ObsoleteReason(Name{Segment: segmentOf(m, 0).ID, Attempt: 1}); why == "" {
 		t.Error("the bad object's name is not condemned")
 	}
 	next := segmentOf(m, 0).Attempt
@@ -132,7 +132,7 @@ func TestObjectIsRenewed(t *testing.T) {
 	must(t, m, renew(1))
 	must(t, m, renew(2)) // the first one was overtaken
 	alive := func(attempt uint32) bool {
-		why, _ := m.View().Condemned(Name{Segment: segmentOf(m, 0).ID, Attempt: attempt})
+		why, _ := m.View().ObsoleteReason(Name{Segment: segmentOf(m, 0).ID, Attempt: attempt})
 		return why == ""
 	}
 	if s := segmentOf(m, 0); s.Object.Attempt != 1 || !alive(1) || alive(2) || !alive(3) {
@@ -177,11 +177,11 @@ func TestStartMovesOverWholeSegments(t *testing.T) {
 	if r.Start != 20 || len(r.Closed) != 1 || r.Closed[0].ID.Seq != 2 || r.NextSegment != 4 || topic.segments != 2 {
 		t.Errorf("%+v", r)
 	}
-	if why, _ := m.View().Condemned(Name{Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 0}, Attempt: 1}); why == "" {
+	if why, _ := m.View().ObsoleteReason(Name{Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 0}, Attempt: 1}); why == "" {
 		t.Error("an object of a forgotten segment is not condemned")
 	}
 	for _, alive := range []Name{{Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 2}}, {Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 9}, Attempt: 1}, {Segment: storage.SegmentID{Range: rangeID(7, 0), Seq: 0}, Attempt: 1}} {
-		if why, _ := m.View().Condemned(alive); why != "" {
+		if why, _ := m.View().ObsoleteReason(alive); why != "" {
 			t.Errorf("%v is condemned: %s", alive, why)
 		}
 	}
@@ -265,7 +265,7 @@ func TestCondemnedStaysCondemned(t *testing.T) {
 			}
 			v := m.View()
 			for n := range granted {
-				why, _ := v.Condemned(n)
+				why, _ := v.ObsoleteReason(n)
 				if condemned[n] && why == "" {
 					rt.Fatalf("%v is condemned no more after %T", n, cmd)
 				}
@@ -302,12 +302,12 @@ func TestLossOutdatesTheObject(t *testing.T) {
 		Digest: 5, Time: 3} // by a clock that is behind
 	must(t, m, lose)
 	old := Name{Segment: s.ID, Attempt: 1}
-	if now := segmentOf(m, 0); !now.Outdated() || now.WantedCopies(3) != 3 {
+	if now := segmentOf(m, 0); !now.Outdated() || now.WantedReplicas(3) != 3 {
 		t.Fatalf("%+v", now)
 	}
 	refused(t, m, drop(), OutcomeConflict)
 	must(t, m, raise(0, 1))
-	if why, _ := m.View().Condemned(old); why != "" {
+	if why, _ := m.View().ObsoleteReason(old); why != "" {
 		t.Errorf("the only object is condemned: %s", why)
 	}
 	anew := mark(segmentOf(m, 0), 2)
@@ -316,7 +316,7 @@ func TestLossOutdatesTheObject(t *testing.T) {
 	if now := segmentOf(m, 0); now.Outdated() || now.Object.Attempt != 2 {
 		t.Errorf("%+v", now.Object)
 	}
-	if why, _ := m.View().Condemned(old); why == "" {
+	if why, _ := m.View().ObsoleteReason(old); why == "" {
 		t.Error("the outdated object stays for ever")
 	}
 	must(t, m, drop())

@@ -22,41 +22,41 @@ type tombEntry struct {
 	tomb *Tombstone
 }
 
-func diedBefore(a, b *Tombstone) bool {
+func deletedBefore(a, b *Tombstone) bool {
 	if a.DeleteTime != b.DeleteTime {
 		return a.DeleteTime < b.DeleteTime
 	}
 	return bytes.Compare(a.UID[:], b.UID[:]) < 0
 }
 
-// dead reports whether the UID has a tombstone, compacted or not.
-func (s *state) dead(uid storage.TopicUID) bool {
-	return s.tombs.Has(tombEntry{uid: uid}) || s.buried.Has(uid)
+// hasTombstone reports whether the UID has a tombstone, compacted or not.
+func (s *state) hasTombstone(uid storage.TopicUID) bool {
+	return s.tombs.Has(tombEntry{uid: uid}) || s.compacted.Has(uid)
 }
 
-func (s *state) entomb(t *Tombstone) {
+func (s *state) addTombstone(t *Tombstone) {
 	s.tombs.ReplaceOrInsert(tombEntry{t.UID, t})
-	s.aging.ReplaceOrInsert(t)
+	s.tombstonesByAge.ReplaceOrInsert(t)
 }
 
 func (s *state) forgetTopic(c *ForgetTopic) Result {
 	t := s.topic(c.UID)
-	if t == nil && s.buried.Has(c.UID) {
+	if t == nil && s.compacted.Has(c.UID) {
 		return Result{Outcome: OutcomeOK, Already: true, UID: c.UID}
 	}
 	if t == nil {
 		e, ok := s.tombs.Get(tombEntry{uid: c.UID})
 		switch {
 		case !ok:
-			return refuse(OutcomeNotFound, "no topic of this uid")
+			return reject(OutcomeNotFound, "no topic of this uid")
 		case e.tomb.Name != c.Name:
-			return refuse(OutcomeTopicMismatch, "the uid belongs to a topic of another name")
+			return reject(OutcomeTopicMismatch, "the uid belongs to a topic of another name")
 		}
 		return Result{Outcome: OutcomeOK, Already: true, UID: c.UID, MetaVersion: e.tomb.MetaVersion}
 	}
 	switch {
 	case t.Name != c.Name:
-		return refuse(OutcomeTopicMismatch, "the uid belongs to a topic of another name")
+		return reject(OutcomeTopicMismatch, "the uid belongs to a topic of another name")
 	case t.State != TopicDeleting:
 		return Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "the topic is not deleted"}
 	}
@@ -64,44 +64,44 @@ func (s *state) forgetTopic(c *ForgetTopic) Result {
 		MetaVersion: t.MetaVersion + 1}
 	s.byUID.Delete(uidEntry{uid: t.UID})
 	s.deleting.Delete(uidEntry{uid: t.UID})
-	s.entomb(tomb)
-	s.bury(tomb.DeleteTime)
+	s.addTombstone(tomb)
+	s.compactTombstones(tomb.DeleteTime)
 	return Result{Outcome: OutcomeOK, UID: t.UID, MetaVersion: tomb.MetaVersion}
 }
 
-// bury reduces tombstones that are old relative to the given time to their UIDs.
-func (s *state) bury(now storage.Time) {
+// compactTombstones reduces tombstones that are old relative to the given time to their UIDs.
+func (s *state) compactTombstones(now storage.Time) {
 	r := s.rules()
 	for range r.buriedAtOnce {
-		oldest, ok := s.aging.Min()
+		oldest, ok := s.tombstonesByAge.Min()
 		// Nonces identify delayed duplicates. Without them, a delete that names no UID would hit a new topic of the same name. No duplicate is delayed for a month, but clocks can jump, so the newest tombstones are always kept.
-		if !ok || s.aging.Len() <= r.wholeTombstones || oldest.DeleteTime > now-r.tombstoneAge {
+		if !ok || s.tombstonesByAge.Len() <= r.wholeTombstones || oldest.DeleteTime > now-r.tombstoneAge {
 			return
 		}
-		s.aging.DeleteMin()
+		s.tombstonesByAge.DeleteMin()
 		s.tombs.Delete(tombEntry{uid: oldest.UID})
 		for _, n := range []nonceEntry{{name: oldest.Name, nonce: oldest.Nonce}, {name: oldest.Name, nonce: oldest.DeleteNonce, delete: true}} {
 			if e, ok := s.nonces.Get(n); ok && e.uid == oldest.UID {
 				s.nonces.Delete(n)
 			}
 		}
-		s.buried.ReplaceOrInsert(oldest.UID)
+		s.compacted.ReplaceOrInsert(oldest.UID)
 	}
 }
 
-// buriedInFrame is the number of compacted tombstones per snapshot frame.
-const buriedInFrame = 16 << 10
+// compactedPerFrame is the number of compacted tombstones per snapshot frame.
+const compactedPerFrame = 16 << 10
 
-func (w *frameWriter) buried(st *state) {
+func (w *frameWriter) writeCompacted(st *state) {
 	frame := &intrav1.BuriedTopics{}
 	flush := func() {
 		if len(frame.Uids) > 0 {
-			w.frame(frameBuried, frame)
+			w.writeFrame(frameBuried, frame)
 		}
 		frame.Uids = frame.Uids[:0]
 	}
-	st.buried.Ascend(func(uid storage.TopicUID) bool {
-		if frame.Uids = append(frame.Uids, uid[:]...); len(frame.Uids) == buriedInFrame*len(uid) {
+	st.compacted.Ascend(func(uid storage.TopicUID) bool {
+		if frame.Uids = append(frame.Uids, uid[:]...); len(frame.Uids) == compactedPerFrame*len(uid) {
 			flush()
 		}
 		return w.err == nil
@@ -109,22 +109,22 @@ func (w *frameWriter) buried(st *state) {
 	flush()
 }
 
-// buried reads n distinct UIDs.
-func (r *frameReader) buried(st *state, n uint64) error {
-	for uint64(st.buried.Len()) < n {
+// readCompacted reads n distinct UIDs.
+func (r *frameReader) readCompacted(st *state, n uint64) error {
+	for uint64(st.compacted.Len()) < n {
 		var p intrav1.BuriedTopics
-		if err := r.take(frameBuried, &p); err != nil {
+		if err := r.readFrame(frameBuried, &p); err != nil {
 			return err
 		}
-		before := st.buried.Len()
+		before := st.compacted.Len()
 		for b := p.Uids; len(b) >= len(storage.TopicUID{}); b = b[len(storage.TopicUID{}):] {
 			uid := storage.TopicUID(b[:len(storage.TopicUID{})])
-			if st.dead(uid) || st.topic(uid) != nil {
+			if st.hasTombstone(uid) || st.topic(uid) != nil {
 				return corrupt("duplicate compacted tombstone")
 			}
-			st.buried.ReplaceOrInsert(uid)
+			st.compacted.ReplaceOrInsert(uid)
 		}
-		if have := st.buried.Len(); have == before || (have-before)*len(storage.TopicUID{}) != len(p.Uids) || uint64(have) > n {
+		if have := st.compacted.Len(); have == before || (have-before)*len(storage.TopicUID{}) != len(p.Uids) || uint64(have) > n {
 			return corrupt("malformed frame of compacted tombstones")
 		}
 	}

@@ -72,10 +72,10 @@ func TestOldTombstonesAreBuried(t *testing.T) {
 		t.Fatal("a replica that was restored has buried others")
 	}
 	v, old := m.View(), job(-1)
-	if v.Tombstone(old.uid()) != nil || v.st.buried.Len() != 1 {
-		t.Fatalf("%d are buried after 31 days", v.st.buried.Len())
+	if v.Tombstone(old.uid()) != nil || v.st.compacted.Len() != 1 {
+		t.Fatalf("%d are buried after 31 days", v.st.compacted.Len())
 	}
-	if why, _ := v.Condemned(Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: old.uid()}}, Attempt: 1}); why == "" {
+	if why, _ := v.ObsoleteReason(Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: old.uid()}}, Attempt: 1}); why == "" {
 		t.Error("its late objects and copies are unknown")
 	}
 	refused(t, m, &CreateTopic{Name: "other", UID: old.uid(), Nonce: nonce(99), InitialRanges: 1}, OutcomeConflict)
@@ -116,7 +116,7 @@ func TestBuriedTopicsAreSmall(t *testing.T) {
 	}
 	per := float64(heap()-before) / n
 	v := m.View()
-	t.Logf("%.0f bytes a topic, %d of %d are buried", per, v.st.buried.Len(), n)
+	t.Logf("%.0f bytes a topic, %d of %d are buried", per, v.st.compacted.Len(), n)
 	if per > maxBuried || v.st.tombs.Len() > 1001 {
 		t.Errorf("a deleted topic takes %.0f bytes, %d tombstones are whole", per, v.st.tombs.Len())
 	}

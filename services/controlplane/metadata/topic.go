@@ -251,8 +251,8 @@ func (s *Segment) HasData() bool {
 	return s.State == SegmentSealed && end > storage.EndBefore(s.Base)
 }
 
-// WantedCopies returns the target replica count of a sealed segment: the policy's current factor, or fewer after eviction.
-func (s *Segment) WantedCopies(policy int) int {
+// WantedReplicas returns the target replica count of a sealed segment: the policy's current factor, or fewer after eviction.
+func (s *Segment) WantedReplicas(policy int) int {
 	return min(int(s.LocalWanted), policy)
 }
 

@@ -10,27 +10,27 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func refuse(o Outcome, detail string) Result { return Result{Outcome: o, Detail: detail} }
+func reject(o Outcome, detail string) Result { return Result{Outcome: o, Detail: detail} }
 
-func ofTopic(t *Topic, already bool) Result {
+func topicResult(t *Topic, already bool) Result {
 	return Result{Outcome: OutcomeOK, Already: already, UID: t.UID, MetaVersion: t.MetaVersion}
 }
 
 func (s *state) createTopic(c *CreateTopic) Result {
 	if c.Nonce.IsZero() || c.UID.IsZero() {
-		return refuse(OutcomeInvalid, "no nonce or uid")
+		return reject(OutcomeInvalid, "no nonce or uid")
 	}
 	if err := s.rules().validName("topic", c.Name); err != nil {
-		return refuse(OutcomeInvalid, err.Error())
+		return reject(OutcomeInvalid, err.Error())
 	}
 	if err := s.rules().validInitialRanges(c.InitialRanges); err != nil {
-		return refuse(OutcomeInvalid, err.Error())
+		return reject(OutcomeInvalid, err.Error())
 	}
 	if err := s.rules().validLabels(c.Labels); err != nil {
-		return refuse(OutcomeInvalid, err.Error())
+		return reject(OutcomeInvalid, err.Error())
 	}
 	if err := s.rules().validBinding(c.Policy); err != nil {
-		return refuse(OutcomeInvalid, err.Error())
+		return reject(OutcomeInvalid, err.Error())
 	}
 	// Check the nonce first, because its topic may have been deleted.
 	if e, ok := s.nonces.Get(nonceEntry{name: c.Name, nonce: c.Nonce}); ok {
@@ -41,16 +41,16 @@ func (s *state) createTopic(c *CreateTopic) Result {
 		case t.createdWith != settingsHash(c):
 			return Result{Outcome: OutcomeExists, UID: e.uid, Detail: "created under this nonce with other settings"}
 		}
-		return ofTopic(t, true)
+		return topicResult(t, true)
 	}
 	if e, ok := s.byName.Get(nameEntry{name: c.Name}); ok {
 		return Result{Outcome: OutcomeExists, UID: e.topic.UID, MetaVersion: e.topic.MetaVersion, Detail: "the name is taken"}
 	}
-	if s.dead(c.UID) || s.topic(c.UID) != nil {
-		return refuse(OutcomeConflict, "the uid was used before")
+	if s.hasTombstone(c.UID) || s.topic(c.UID) != nil {
+		return reject(OutcomeConflict, "the uid was used before")
 	}
 	if s.byUID.Len() >= s.rules().maxTopics {
-		return refuse(OutcomeLimit, "this vnode holds as many topics as it can")
+		return reject(OutcomeLimit, "this vnode holds as many topics as it can")
 	}
 	t := &Topic{UID: c.UID, Name: c.Name, Nonce: c.Nonce, CreateTime: c.Time, Labels: maps.Clone(c.Labels),
 		DeletionProtection: c.DeletionProtection, InitialRanges: c.InitialRanges, MetaVersion: 1, State: TopicActive,
@@ -64,7 +64,7 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	t.owners = ownersOf(t.ranges)
 	s.put(t)
 	s.nonces.ReplaceOrInsert(nonceEntry{name: c.Name, nonce: c.Nonce, uid: c.UID})
-	return ofTopic(t, false)
+	return topicResult(t, false)
 }
 
 // settingsHash hashes the settings that a retried create must repeat. It is stored, so it must never change.
@@ -89,14 +89,14 @@ func settingsHash(c *CreateTopic) uint64 {
 	return h.Sum64()
 }
 
-// named finds the active topic that a command targets, or returns the rejection.
-func (s *state) named(name string, uid storage.TopicUID) (*Topic, Result) {
+// findActiveTopic finds the active topic that a command targets, or returns the rejection.
+func (s *state) findActiveTopic(name string, uid storage.TopicUID) (*Topic, Result) {
 	e, ok := s.byName.Get(nameEntry{name: name})
 	if !ok {
-		return nil, refuse(OutcomeNotFound, "no topic of this name")
+		return nil, reject(OutcomeNotFound, "no topic of this name")
 	}
 	if !uid.IsZero() && e.topic.UID != uid {
-		return nil, refuse(OutcomeNotFound, "the topic of this name has another uid")
+		return nil, reject(OutcomeNotFound, "the topic of this name has another uid")
 	}
 	return e.topic, Result{}
 }
@@ -104,20 +104,20 @@ func (s *state) named(name string, uid storage.TopicUID) (*Topic, Result) {
 func (s *state) updateTopic(c *UpdateTopic) Result {
 	// The UID is required because versions restart when a name is reused.
 	if c.Nonce.IsZero() || c.ExpectVersion == 0 || c.UID.IsZero() {
-		return refuse(OutcomeInvalid, "no nonce, expected version or uid")
+		return reject(OutcomeInvalid, "no nonce, expected version or uid")
 	}
-	t, refused := s.named(c.Name, c.UID)
+	t, refused := s.findActiveTopic(c.Name, c.UID)
 	if t == nil {
 		return refused
 	}
 	if c.Labels != nil {
 		if err := s.rules().validLabels(*c.Labels); err != nil {
-			return refuse(OutcomeInvalid, err.Error())
+			return reject(OutcomeInvalid, err.Error())
 		}
 	}
 	if c.Policy != nil {
 		if err := s.rules().validBinding(*c.Policy); err != nil {
-			return refuse(OutcomeInvalid, err.Error())
+			return reject(OutcomeInvalid, err.Error())
 		}
 	}
 	for _, u := range t.updates {
@@ -144,18 +144,18 @@ func (s *state) updateTopic(c *UpdateTopic) Result {
 		next.updates = next.updates[n-most:]
 	}
 	s.put(&next)
-	return ofTopic(&next, false)
+	return topicResult(&next, false)
 }
 
 func (s *state) deleteTopic(c *DeleteTopic) Result {
 	if c.Nonce.IsZero() {
-		return refuse(OutcomeInvalid, "no nonce")
+		return reject(OutcomeInvalid, "no nonce")
 	}
 	// Check the nonce first, because the name may have been reused.
 	if e, ok := s.nonces.Get(nonceEntry{name: c.Name, nonce: c.Nonce, delete: true}); ok {
 		return Result{Outcome: OutcomeOK, Already: true, UID: e.uid}
 	}
-	t, refused := s.named(c.Name, c.UID)
+	t, refused := s.findActiveTopic(c.Name, c.UID)
 	switch {
 	case t == nil:
 		return refused
@@ -171,5 +171,5 @@ func (s *state) deleteTopic(c *DeleteTopic) Result {
 	s.put(&next)
 	s.forgetGroups(t.UID)
 	s.nonces.ReplaceOrInsert(nonceEntry{name: t.Name, nonce: c.Nonce, delete: true, uid: t.UID})
-	return ofTopic(&next, false)
+	return topicResult(&next, false)
 }

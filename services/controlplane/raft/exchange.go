@@ -19,12 +19,12 @@ const (
 	backupSuffix     = ".before-recover"
 )
 
-// CopyFolder copies an idle Raft directory to a sibling for recovery. It returns storage.ErrConflict or storage.ErrDiskFull, before writing anything, if the copy could not replace the original.
-func CopyFolder(dir string) (copied string, err error) {
-	if err := mayExchange(dir); err != nil {
+// CopyDir copies an idle Raft directory to a sibling for recovery. It returns storage.ErrConflict or storage.ErrDiskFull, before writing anything, if the copy could not replace the original.
+func CopyDir(dir string) (copied string, err error) {
+	if err := checkExchangeable(dir); err != nil {
 		return "", err
 	}
-	if err := hasRoom(dir); err != nil {
+	if err := checkFreeSpace(dir); err != nil {
 		return "", err
 	}
 	copied = dir + recoveringSuffix
@@ -41,8 +41,8 @@ func CopyFolder(dir string) (copied string, err error) {
 	return copied, nil
 }
 
-// mayExchange rejects a directory that cannot be swapped atomically.
-func mayExchange(dir string) error {
+// checkExchangeable rejects a directory that cannot be swapped atomically.
+func checkExchangeable(dir string) error {
 	var own, parent unix.Stat_t
 	if err := errors.Join(unix.Stat(dir, &own), unix.Stat(filepath.Dir(dir), &parent)); err != nil {
 		return err
@@ -54,12 +54,12 @@ func mayExchange(dir string) error {
 	return nil
 }
 
-// workRoom is the extra space needed for stand-ins and exported snapshots.
-const workRoom = 128 << 20
+// scratchBytes is the extra space needed for stand-ins and exported snapshots.
+const scratchBytes = 128 << 20
 
-// hasRoom checks free space up front, because dragonboat crashes on a full disk.
-func hasRoom(dir string) error {
-	need := int64(workRoom)
+// checkFreeSpace checks free space up front, because dragonboat crashes on a full disk.
+func checkFreeSpace(dir string) error {
+	need := int64(scratchBytes)
 	err := filepath.WalkDir(dir, func(_ string, d fs.DirEntry, err error) error {
 		if err != nil || d.IsDir() {
 			return err
@@ -80,8 +80,8 @@ func hasRoom(dir string) error {
 	return nil
 }
 
-// ownAll gives the copy the original's owner, since recovery may run as root.
-func ownAll(dir, copied string) error {
+// chownAll gives the copy the original's owner, since recovery may run as root.
+func chownAll(dir, copied string) error {
 	var st unix.Stat_t
 	if err := unix.Stat(dir, &st); err != nil {
 		return err
@@ -97,9 +97,9 @@ func ownAll(dir, copied string) error {
 	})
 }
 
-// ExchangeFolder atomically replaces a directory with the copy made by CopyDir, and keeps the original as a sibling.
-func ExchangeFolder(dir, copied string) (backup string, err error) {
-	if err := ownAll(dir, copied); err != nil {
+// ExchangeDir atomically replaces a directory with the copy made by CopyDir, and keeps the original as a sibling.
+func ExchangeDir(dir, copied string) (backup string, err error) {
+	if err := chownAll(dir, copied); err != nil {
 		return "", fmt.Errorf("chown the recovered copy to the owner of %s: %w", dir, err)
 	}
 	err = filepath.WalkDir(copied, func(path string, _ fs.DirEntry, err error) error {

@@ -16,8 +16,8 @@ func (h *Host) Export(ctx context.Context, shard uint64, to string) error {
 	return err
 }
 
-// Changed returns the index of the last locally applied membership change.
-func (h *Host) Changed(shard uint64) (index uint64, known bool) {
+// MembershipVersion returns the index of the last locally applied membership change.
+func (h *Host) MembershipVersion(shard uint64) (index uint64, known bool) {
 	for _, info := range h.nh.GetNodeHostInfo(dragonboat.NodeHostInfoOption{SkipLogInfo: true}).ShardInfoList {
 		if info.ShardID == shard && !info.Pending {
 			return info.ConfigChangeIndex, true

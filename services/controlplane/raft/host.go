@@ -37,12 +37,12 @@ type Host struct {
 	Address  string // advertised address
 	Hostname string // name of dragonboat's subdirectory
 
-	Numbers *numbers
+	Numbers *replicaNumbers
 
 	nh      *dragonboat.NodeHost
 	library config.NodeHostConfig // what it was opened with
-	folder  *vfs.OS
-	Room    *diskreserve.Room
+	dir     *vfs.OS
+	Reserve *diskreserve.Reserve
 	lock    io.Closer
 }
 
@@ -57,7 +57,7 @@ type Events struct {
 
 // Open locks and opens the directory and starts listening. It returns storage.ErrDataDirRefused if the directory is in use or has another owner.
 func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h *Host, err error) {
-	lock, err := LockFolder(cfg.Dir)
+	lock, err := LockDir(cfg.Dir)
 	if err != nil {
 		return nil, err
 	}
@@ -68,7 +68,7 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 	}()
 	h = &Host{cfg: cfg, id: id, owner: ev.Owner, lock: lock}
 	// Check again under the lock, in case another process claimed it.
-	fresh, err := InspectFolder(cfg.Dir, id, deps.Level)
+	fresh, err := InspectDir(cfg.Dir, id, deps.Level)
 	if err != nil {
 		return nil, err
 	}
@@ -90,9 +90,9 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 			space.Close()
 		}
 	}()
-	h.folder, h.Room = folder, space
+	h.dir, h.Reserve = folder, space
 	if fresh {
-		if err := claimFolder(cfg.Dir, id); err != nil {
+		if err := claimDir(cfg.Dir, id); err != nil {
 			return nil, err
 		}
 	}
@@ -236,7 +236,7 @@ func (h *Host) shardConfig(shard uint64, alone, nonVoting bool) config.Config {
 func (h *Host) Start(shard uint64, mayFound, alone bool, machine sm.CreateConcurrentStateMachineFunc) error {
 	var members map[uint64]dragonboat.Target
 	replica := h.Numbers.Replica(shard).ID()
-	joined, joining := h.Numbers.Came(shard)
+	joined, joining := h.Numbers.JoinState(shard)
 	join := false
 	if !h.nh.HasNodeInfo(shard, replica) {
 		switch {
@@ -261,7 +261,7 @@ func (h *Host) Restart(ctx context.Context, shard uint64, machine sm.CreateConcu
 	if err := h.nh.StopReplica(shard, h.Numbers.Replica(shard).ID()); err != nil && !errors.Is(err, dragonboat.ErrShardNotFound) {
 		return fmt.Errorf("stop raft replica: %w", err)
 	}
-	joined, _ := h.Numbers.Came(shard)
+	joined, _ := h.Numbers.JoinState(shard)
 	for {
 		err := h.nh.StartConcurrentReplica(nil, false, machine, h.shardConfig(shard, true, joined))
 		switch {
@@ -295,10 +295,10 @@ func (h *Host) Leave(ctx context.Context, shard uint64, old voters.Replica) erro
 	}
 }
 
-// DropOld deletes the data of replicas that were removed from their groups.
-func (h *Host) DropOld() error {
+// DeleteRemovedReplicas deletes the data of replicas that were removed from their groups.
+func (h *Host) DeleteRemovedReplicas() error {
 	for _, n := range h.nh.GetNodeHostInfo(dragonboat.NodeHostInfoOption{}).LogInfo {
-		_, joining := h.Numbers.Came(n.ShardID)
+		_, joining := h.Numbers.JoinState(n.ShardID)
 		r, own := voters.Of(h.id.Broker, n.ReplicaID)
 		if !own || joining || r.Number >= h.Numbers.Number(n.ShardID) {
 			continue
@@ -335,24 +335,24 @@ func (h *Host) Close() {
 		h.nh.Close()
 		close(closed)
 	}()
-	h.Room.End()
+	h.Reserve.BeginShutdown()
 	select {
 	case <-closed:
-		h.Room.Close()
-		_ = h.folder.Close() // no writers remain
-		_ = h.lock.Close()   // must be last
-	case <-h.Room.Stuck():
+		h.Reserve.Close()
+		_ = h.dir.Close()  // no writers remain
+		_ = h.lock.Close() // must be last
+	case <-h.Reserve.Stuck():
 	}
 }
 
-// Bounded gives ctx the command timeout unless it ends sooner.
-func (h *Host) Bounded(ctx context.Context) (context.Context, context.CancelFunc) {
+// WithCommandTimeout gives ctx the command timeout unless it ends sooner.
+func (h *Host) WithCommandTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(ctx, h.cfg.CommandTimeout)
 }
 
 // Propose retries cmd, which must be idempotent, until it is applied or ctx ends. storage.ErrUnavailable means that it was not accepted; storage.ErrOutcomeUnknown means that it may still be applied.
 func (h *Host) Propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, error) {
-	ctx, cancel := h.Bounded(ctx)
+	ctx, cancel := h.WithCommandTimeout(ctx)
 	defer cancel()
 	session := h.nh.GetNoOPSession(shard)
 	taken := false
@@ -369,35 +369,35 @@ func (h *Host) Propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, e
 			return nil, storage.ErrClosed
 		case errors.Is(err, dragonboat.ErrPayloadTooBig):
 			return nil, fmt.Errorf("%w: %w", storage.ErrTooLarge, err)
-		case !certainlyNotTaken(err):
+		case !wasRejected(err):
 			taken = true
 		}
 		if !Pause(ctx, err) {
-			return nil, fate(ctx, err, taken)
+			return nil, requestError(ctx, err, taken)
 		}
 	}
 }
 
-// certainlyNotTaken reports whether dragonboat rejected a request before queuing it.
-func certainlyNotTaken(err error) bool {
+// wasRejected reports whether dragonboat rejected a request before queuing it.
+func wasRejected(err error) bool {
 	return errors.Is(err, dragonboat.ErrSystemBusy) || errors.Is(err, dragonboat.ErrShardNotReady) ||
 		errors.Is(err, dragonboat.ErrShardNotInitialized) || errors.Is(err, dragonboat.ErrShardNotFound) ||
 		errors.Is(err, dragonboat.ErrTimeoutTooSmall) || errors.Is(err, dragonboat.ErrInvalidDeadline)
 }
 
-// unanswered reports whether an attempt failed only for lack of time.
-func unanswered(err error) bool {
+// isTimeout reports whether an attempt failed only for lack of time.
+func isTimeout(err error) bool {
 	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, dragonboat.ErrTimeout) ||
 		errors.Is(err, dragonboat.ErrTimeoutTooSmall) || errors.Is(err, dragonboat.ErrInvalidDeadline)
 }
 
-// fate builds the error for a failed request.
-func fate(ctx context.Context, err error, taken bool) error {
+// requestError builds the error for a failed request.
+func requestError(ctx context.Context, err error, taken bool) error {
 	kind := storage.ErrUnavailable
 	if taken {
 		kind = storage.ErrOutcomeUnknown
 	}
-	if cerr := ctx.Err(); cerr != nil && unanswered(err) {
+	if cerr := ctx.Err(); cerr != nil && isTimeout(err) {
 		return fmt.Errorf("%w: no metadata quorum responded: %w", kind, cerr)
 	} else if cerr != nil && !errors.Is(err, cerr) {
 		return fmt.Errorf("%w: %w (%w)", kind, err, cerr)
@@ -423,7 +423,7 @@ func Pause(ctx context.Context, err error) bool {
 
 // Read retries a linearizable read until it succeeds or ctx ends. It returns storage.ErrUnavailable without a quorum.
 func (h *Host) Read(ctx context.Context, shard uint64) (any, error) {
-	ctx, cancel := h.Bounded(ctx)
+	ctx, cancel := h.WithCommandTimeout(ctx)
 	defer cancel()
 	for {
 		attempt, stop := context.WithTimeout(ctx, ReadAttempt)
@@ -439,7 +439,7 @@ func (h *Host) Read(ctx context.Context, shard uint64) (any, error) {
 			return nil, err // the state machine has stopped
 		}
 		if !Pause(ctx, err) {
-			return nil, fate(ctx, err, false)
+			return nil, requestError(ctx, err, false)
 		}
 	}
 }

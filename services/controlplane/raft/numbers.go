@@ -16,8 +16,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// numbers stores this broker's replica number for each group: a common generation, which is the first release's format, plus per-group overrides. It allows concurrent readers and one writer.
-type numbers struct {
+// replicaNumbers stores this broker's replica number for each group: a common generation, which is the first release's format, plus per-group overrides. It allows concurrent readers and one writer.
+type replicaNumbers struct {
 	dir    string
 	broker storage.BrokerID
 
@@ -34,12 +34,12 @@ type Numbered struct {
 	Joining bool // it has never voted, so it may be recreated
 }
 
-func openNumbers(dir string, id Identity) (*numbers, error) {
+func openNumbers(dir string, id Identity) (*replicaNumbers, error) {
 	generation, joined, joining, err := openGeneration(dir, id)
 	if err != nil {
 		return nil, err
 	}
-	n := &numbers{dir: dir, broker: id.Broker, generation: generation, joined: joined}
+	n := &replicaNumbers{dir: dir, broker: id.Broker, generation: generation, joined: joined}
 	n.joining.Store(joining)
 	own, err := readNumbers(filepath.Join(dir, numbersFile))
 	n.own.Store(&own)
@@ -72,19 +72,19 @@ func readNumbers(path string) (map[uint64]Numbered, error) {
 }
 
 // Number returns the current replica number in a group.
-func (n *numbers) Number(shard uint64) uint32 {
+func (n *replicaNumbers) Number(shard uint64) uint32 {
 	if own, ok := (*n.own.Load())[shard]; ok {
 		return own.Number
 	}
 	return n.generation
 }
 
-func (n *numbers) Replica(shard uint64) voters.Replica {
+func (n *replicaNumbers) Replica(shard uint64) voters.Replica {
 	return voters.Replica{Broker: n.broker, Number: n.Number(shard)}
 }
 
-// Came reports whether the replica joined an existing group, and whether it may still be created.
-func (n *numbers) Came(shard uint64) (joined, joining bool) {
+// JoinState reports whether the replica joined an existing group, and whether it may still be created.
+func (n *replicaNumbers) JoinState(shard uint64) (joined, joining bool) {
 	if own, ok := (*n.own.Load())[shard]; ok {
 		return true, own.Joining
 	}
@@ -92,7 +92,7 @@ func (n *numbers) Came(shard uint64) (joined, joining bool) {
 }
 
 // Put persists replica numbers. Call it before starting a replica, and again before the replica may vote, after which it must never be recreated.
-func (n *numbers) Put(changed map[uint64]Numbered) error {
+func (n *replicaNumbers) Put(changed map[uint64]Numbered) error {
 	own := maps.Clone(*n.own.Load())
 	maps.Copy(own, changed)
 	var text strings.Builder
@@ -111,7 +111,7 @@ func (n *numbers) Put(changed map[uint64]Numbered) error {
 }
 
 // Complete records that all replicas of the generation exist.
-func (n *numbers) Complete() error {
+func (n *replicaNumbers) Complete() error {
 	if !n.joining.Load() {
 		return nil
 	}
@@ -122,8 +122,8 @@ func (n *numbers) Complete() error {
 	return nil
 }
 
-// Later returns the group's override of the generation, if any.
-func (n *numbers) Later(shard uint64) (Numbered, bool) {
+// Override returns the group's override of the generation, if any.
+func (n *replicaNumbers) Override(shard uint64) (Numbered, bool) {
 	own, ok := (*n.own.Load())[shard]
 	return own, ok
 }

@@ -36,8 +36,8 @@ var raftLines limiter
 
 const repeatAfter = 30 * time.Second
 
-// meetingTime is how long after startup unreachable peers are expected, since brokers start at different times.
-const meetingTime = 10 * time.Second
+// startupGrace is how long after startup unreachable peers are expected, since brokers start at different times.
+const startupGrace = 10 * time.Second
 
 // raftSince is when a control plane was opened last, in Unix nanoseconds.
 var raftSince atomic.Int64
@@ -47,7 +47,7 @@ type limiter struct {
 	last map[string]time.Time
 }
 
-func (l *limiter) due(form string, now time.Time) bool {
+func (l *limiter) allow(form string, now time.Time) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if last, ok := l.last[form]; ok && now.Sub(last) < repeatAfter {
@@ -66,8 +66,8 @@ type raftLogger string
 func (l raftLogger) write(level slog.Level, format string, args []any) {
 	now := time.Now()
 	switch {
-	case slices.ContainsFunc(args, ofDisk): // always needs an operator
-	case l == "transport" && now.Sub(time.Unix(0, raftSince.Load())) < meetingTime, level == slog.LevelWarn && l.chatty(format), !raftLines.due(format, now):
+	case slices.ContainsFunc(args, isDiskError): // always needs an operator
+	case l == "transport" && now.Sub(time.Unix(0, raftSince.Load())) < startupGrace, level == slog.LevelWarn && l.isRoutine(format), !raftLines.allow(format, now):
 		level = slog.LevelDebug
 	case l == "transport": // every failed dial to a restarting peer is logged
 		level = slog.LevelWarn
@@ -83,8 +83,8 @@ func (l raftLogger) log(level slog.Level, format string, args []any) {
 	out.Log(context.Background(), level, fmt.Sprintf(format, args...), "raft_package", string(l))
 }
 
-// ofDisk reports whether a log argument is a file system error.
-func ofDisk(arg any) bool {
+// isDiskError reports whether a log argument is a file system error.
+func isDiskError(arg any) bool {
 	err, ok := arg.(error)
 	if !ok || errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrExist) { // a snapshot that is sent may be removed meanwhile
 		return false
@@ -96,8 +96,8 @@ func ofDisk(arg any) bool {
 	})
 }
 
-// chatty reports whether a warning is routine: deliberate configuration, election progress, a late tick, or an overlapping snapshot request.
-func (l raftLogger) chatty(format string) bool {
+// isRoutine reports whether a warning is routine: deliberate configuration, election progress, a late tick, or an overlapping snapshot request.
+func (l raftLogger) isRoutine(format string) bool {
 	return l == "config" || l == "raft" || strings.Contains(format, "LocalTick") || strings.Contains(format, "ignored new snapshot req")
 }
 

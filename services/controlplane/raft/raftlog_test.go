@@ -23,7 +23,7 @@ func TestPeersMayStartLater(t *testing.T) {
 		if out.Len() > 0 {
 			t.Errorf("told at once: %s", out.String())
 		}
-		<-time.After(meetingTime)
+		<-time.After(startupGrace)
 		raftLogger("transport").Warningf("no connection to %s for this test", "b")
 		if !strings.Contains(out.String(), "no connection to b") {
 			t.Error("never told")
@@ -43,7 +43,7 @@ func TestLibraryRepeatsNothing(t *testing.T) {
 			return strings.Count(out.String(), text)
 		}
 		say := map[string]func(raftLogger, string, ...any){"warning": raftLogger.Warningf, "error": raftLogger.Errorf}
-		<-time.After(meetingTime)
+		<-time.After(startupGrace)
 		for _, pkg := range []raftLogger{"dragonboat", "rsm", "logdb", "transport"} {
 			for level, f := range say {
 				form := string(pkg) + " " + level + ": ignored a message to %d"

@@ -40,22 +40,22 @@ type registryFactory struct {
 
 // Create makes the registry of one host.
 func (f *registryFactory) Create(string, uint64, config.TargetValidator) (raftio.INodeRegistry, error) {
-	return &registry{registryFactory: *f, brokers: map[raftio.NodeInfo]storage.BrokerID{}, heard: map[uint64]string{}}, nil
+	return &registry{registryFactory: *f, brokers: map[raftio.NodeInfo]storage.BrokerID{}, sourceAddrs: map[uint64]string{}}, nil
 }
 
 // registry resolves replicas to addresses. It does not cache, so addresses may change at any time.
 type registry struct {
 	registryFactory
 
-	mu      sync.RWMutex
-	brokers map[raftio.NodeInfo]storage.BrokerID // as the groups record their members
-	heard   map[uint64]string                    // replica ID -> last source address
+	mu          sync.RWMutex
+	brokers     map[raftio.NodeInfo]storage.BrokerID // as the groups record their members
+	sourceAddrs map[uint64]string                    // replica ID -> last source address
 }
 
 var _ raftio.INodeRegistry = (*registry)(nil)
 
-// maxHeard limits the remembered source addresses to one per possible broker.
-const maxHeard = 2 * root.MaxBrokers
+// maxSourceAddrs limits the remembered source addresses to one per possible broker.
+const maxSourceAddrs = 2 * root.MaxBrokers
 
 // Close does nothing.
 func (r *registry) Close() error { return nil }
@@ -64,7 +64,7 @@ func (r *registry) Close() error { return nil }
 func (r *registry) Add(shard, replica uint64, target string) {
 	b, named := brokerOf(target)
 	r.mu.RLock()
-	known := !named && r.heard[replica] == target
+	known := !named && r.sourceAddrs[replica] == target
 	r.mu.RUnlock()
 	if known {
 		return
@@ -74,8 +74,8 @@ func (r *registry) Add(shard, replica uint64, target string) {
 	switch {
 	case named:
 		r.brokers[raftio.GetNodeInfo(shard, replica)] = b
-	case len(r.heard) < maxHeard || r.heard[replica] != "":
-		r.heard[replica] = target
+	case len(r.sourceAddrs) < maxSourceAddrs || r.sourceAddrs[replica] != "":
+		r.sourceAddrs[replica] = target
 	}
 }
 
@@ -101,7 +101,7 @@ func (r *registry) RemoveShard(shard uint64) {
 func (r *registry) Resolve(shard, replica uint64) (string, string, error) {
 	r.mu.RLock()
 	b, ok := r.brokers[raftio.GetNodeInfo(shard, replica)]
-	heard := r.heard[replica]
+	heard := r.sourceAddrs[replica]
 	r.mu.RUnlock()
 	if _, own := voters.Of(r.self, replica); own || ok && b == r.self {
 		return r.address, r.address, nil
@@ -115,7 +115,7 @@ func (r *registry) Resolve(shard, replica uint64) (string, string, error) {
 	}
 	if ok {
 		if address, found := r.addressOf(b); found {
-			return address, r.key(b, address), nil
+			return address, r.connectionKey(b, address), nil
 		}
 	}
 	if heard != "" {
@@ -129,8 +129,8 @@ func (r *registry) Resolve(shard, replica uint64) (string, string, error) {
 	return "", "", fmt.Errorf("no address of replica %016x of raft group %d is known: %w", replica, shard, storage.ErrUnavailable)
 }
 
-// key returns a connection key that changes whenever the broker comes back online. After a partition, the old connection would stall in TCP retransmission backoff.
-func (r *registry) key(b storage.BrokerID, address string) string {
+// connectionKey returns a connection key that changes whenever the broker comes back online. After a partition, the old connection would stall in TCP retransmission backoff.
+func (r *registry) connectionKey(b storage.BrokerID, address string) string {
 	if n := r.others.Returns(b); n > 0 {
 		return address + "#" + strconv.FormatUint(n, 10)
 	}

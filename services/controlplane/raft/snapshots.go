@@ -12,10 +12,10 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// KeepSnapshot takes a new snapshot if the directory or hostname has changed since the last one. Dragonboat stores absolute snapshot paths and crashes if one is missing. storage.ErrConflict means that the group needs a new entry first, which its next leader will write.
-func (h *Host) KeepSnapshot(ctx context.Context, shard uint64) error {
+// RefreshMovedSnapshot takes a new snapshot if the directory or hostname has changed since the last one. Dragonboat stores absolute snapshot paths and crashes if one is missing. storage.ErrConflict means that the group needs a new entry first, which its next leader will write.
+func (h *Host) RefreshMovedSnapshot(ctx context.Context, shard uint64) error {
 	for {
-		if h.SnapshotAt(shard) == "" {
+		if h.MovedSnapshotPath(shard) == "" {
 			return nil
 		}
 		_, err := h.nh.SyncRequestSnapshot(ctx, shard, dragonboat.SnapshotOption{})
@@ -28,8 +28,8 @@ func (h *Host) KeepSnapshot(ctx context.Context, shard uint64) error {
 	}
 }
 
-// SnapshotAt returns the path of a group's last snapshot if it is outside this directory, or "".
-func (h *Host) SnapshotAt(shard uint64) string {
+// MovedSnapshotPath returns the path of a group's last snapshot if it is outside this directory, or "".
+func (h *Host) MovedSnapshotPath(shard uint64) string {
 	log, err := h.nh.GetLogReader(shard)
 	if err != nil {
 		return ""

@@ -29,28 +29,28 @@ import (
 )
 
 const (
-	magic      = 0xae7d
-	farewell   = 0x0000
-	headerSize = 2 + 18
+	magic       = 0xae7d
+	closeMarker = 0x0000
+	headerSize  = 2 + 18
 
 	kindMessages = 100
 	kindSnapshot = 200
 
 	// maxPayload limits a frame. Dragonboat batches up to 64 MiB, and the last message may add as much again.
 	maxPayload = 192 << 20
-	// pieceBytes is the amount transferred per chunkTimeout. Frame memory is allocated as data arrives.
-	pieceBytes = 1 << 20
-	pieceTime  = 10 * time.Second
-	// idleTime closes idle connections; dragonboat closes its own after a minute. The first frame must arrive within firstFrameTimeout.
-	idleTime  = 3 * time.Minute
-	firstTime = 30 * time.Second
-	// dialTime limits a plaintext dial, and handshakeTimeout an inbound TLS handshake.
-	dialTime      = 5 * time.Second
-	handshakeTime = 5 * time.Second
-	// fewestTaken is the lower bound of the inbound connection limit.
-	fewestTaken = 64
-	// keepBytes is the largest buffer that a connection reuses.
-	keepBytes = 4 << 20
+	// chunkBytes is the amount transferred per chunkTimeout. Frame memory is allocated as data arrives.
+	chunkBytes   = 1 << 20
+	chunkTimeout = 10 * time.Second
+	// idleTimeout closes idle connections; dragonboat closes its own after a minute. The first frame must arrive within firstFrameTimeout.
+	idleTimeout       = 3 * time.Minute
+	firstFrameTimeout = 30 * time.Second
+	// dialTimeout limits a plaintext dial, and handshakeTimeout an inbound TLS handshake.
+	dialTimeout      = 5 * time.Second
+	handshakeTimeout = 5 * time.Second
+	// minConnLimit is the lower bound of the inbound connection limit.
+	minConnLimit = 64
+	// maxReusedBuffer is the largest buffer that a connection reuses.
+	maxReusedBuffer = 4 << 20
 )
 
 // Security provides inter-broker TLS with the current certificates.
@@ -70,8 +70,8 @@ type Port struct {
 
 var _ config.TransportFactory = (*Port)(nil)
 
-// listenSoon briefly retries a port in use, since another program's outbound connection may hold it.
-func listenSoon(ctx context.Context, addr string) (net.Listener, error) {
+// listenWithRetry briefly retries a port in use, since another program's outbound connection may hold it.
+func listenWithRetry(ctx context.Context, addr string) (net.Listener, error) {
 	for tries := 0; ; tries++ {
 		l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
 		if !errors.Is(err, syscall.EADDRINUSE) || tries == 10 {
@@ -91,13 +91,13 @@ func Listen(ctx context.Context, addr string, security Security, log *slog.Logge
 	if err != nil {
 		return nil, fmt.Errorf("address %q: want host:port: %w", addr, storage.ErrInvalid)
 	}
-	hosts, err := hostsOf(ctx, host)
+	hosts, err := resolveHost(ctx, host)
 	if err != nil {
 		return nil, err
 	}
 	p := &Port{tls: security, log: log}
 	for _, h := range hosts {
-		l, err := listenSoon(ctx, net.JoinHostPort(h, port))
+		l, err := listenWithRetry(ctx, net.JoinHostPort(h, port))
 		if err != nil {
 			return nil, errors.Join(err, p.Release())
 		}
@@ -111,8 +111,8 @@ func Listen(ctx context.Context, addr string, security Security, log *slog.Logge
 	return p, nil
 }
 
-// hostsOf resolves a name to its IPv4 addresses, or else its IPv6 addresses.
-func hostsOf(ctx context.Context, host string) ([]string, error) {
+// resolveHost resolves a name to its IPv4 addresses, or else its IPv6 addresses.
+func resolveHost(ctx context.Context, host string) ([]string, error) {
 	if host == "" || net.ParseIP(host) != nil {
 		return []string{host}, nil
 	}
@@ -165,11 +165,11 @@ func (p *Port) Validate(string) bool { return true }
 // Create implements config.TransportFactory.
 func (p *Port) Create(_ config.NodeHostConfig, messages raftio.MessageHandler, chunks raftio.ChunkHandler) raftio.ITransport {
 	ctx, stop := context.WithCancel(context.Background())
-	return &carrier{port: p, messages: messages, chunks: chunks, ctx: ctx, stop: stop, open: map[net.Conn]struct{}{}}
+	return &tcpTransport{port: p, messages: messages, chunks: chunks, ctx: ctx, stop: stop, open: map[net.Conn]struct{}{}}
 }
 
-// carrier accepts and dials connections for dragonboat.
-type carrier struct {
+// tcpTransport accepts and dials connections for dragonboat.
+type tcpTransport struct {
 	port     *Port
 	messages raftio.MessageHandler
 	chunks   raftio.ChunkHandler
@@ -182,13 +182,13 @@ type carrier struct {
 	open map[net.Conn]struct{} // inbound connections
 }
 
-var _ raftio.ITransport = (*carrier)(nil)
+var _ raftio.ITransport = (*tcpTransport)(nil)
 
 // Name implements raftio.ITransport.
-func (t *carrier) Name() string { return "malachi" }
+func (t *tcpTransport) Name() string { return "malachi" }
 
 // Start implements raftio.ITransport.
-func (t *carrier) Start() error {
+func (t *tcpTransport) Start() error {
 	for _, l := range t.port.listeners {
 		t.wg.Go(func() { t.accept(l) })
 	}
@@ -196,7 +196,7 @@ func (t *carrier) Start() error {
 }
 
 // Close implements raftio.ITransport.
-func (t *carrier) Close() error {
+func (t *tcpTransport) Close() error {
 	t.stop()
 	err := t.port.Release()
 	t.mu.Lock()
@@ -209,7 +209,7 @@ func (t *carrier) Close() error {
 }
 
 // accept accepts connections until the listener is closed. All other errors are treated as transient.
-func (t *carrier) accept(l net.Listener) {
+func (t *tcpTransport) accept(l net.Listener) {
 	backoff := pause.Backoff{First: 5 * time.Millisecond, Most: time.Second}
 	for wait := backoff.First; ; {
 		c, err := l.Accept()
@@ -232,11 +232,11 @@ func (t *carrier) accept(l net.Listener) {
 	}
 }
 
-// keep registers a connection for Close until forget is called. It returns false after Close or at the connection limit.
-func (t *carrier) keep(c net.Conn) (forget func(), ok bool) {
+// trackConn registers a connection for Close until forget is called. It returns false after Close or at the connection limit.
+func (t *tcpTransport) trackConn(c net.Conn) (forget func(), ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.ctx.Err() != nil || len(t.open) >= max(fewestTaken, vfs.Descriptors()/8) {
+	if t.ctx.Err() != nil || len(t.open) >= max(minConnLimit, vfs.Descriptors()/8) {
 		return nil, false
 	}
 	t.open[c] = struct{}{}
@@ -248,9 +248,9 @@ func (t *carrier) keep(c net.Conn) (forget func(), ok bool) {
 }
 
 // serve reads frames until the connection ends. A malformed frame closes only that connection.
-func (t *carrier) serve(c net.Conn) {
+func (t *tcpTransport) serve(c net.Conn) {
 	defer func() { _ = c.Close() }() // only the close marker is ever written
-	forget, ok := t.keep(c)
+	forget, ok := t.trackConn(c)
 	if !ok {
 		return
 	}
@@ -258,7 +258,7 @@ func (t *carrier) serve(c net.Conn) {
 	plain := t.port.tls == nil
 	if !plain {
 		s := tls.Server(c, t.port.tls.MutualServer())
-		ctx, cancel := context.WithTimeout(t.ctx, handshakeTime)
+		ctx, cancel := context.WithTimeout(t.ctx, handshakeTimeout)
 		err := s.HandshakeContext(ctx)
 		cancel()
 		if err != nil {
@@ -268,7 +268,7 @@ func (t *carrier) serve(c net.Conn) {
 		c = s
 	}
 	var buf []byte
-	for patience := firstTime; ; patience = idleTime {
+	for patience := firstFrameTimeout; ; patience = idleTimeout {
 		kind, payload, err := readFrame(c, buf, plain, patience)
 		if err != nil {
 			if !errors.Is(err, io.EOF) && t.ctx.Err() == nil {
@@ -276,17 +276,17 @@ func (t *carrier) serve(c net.Conn) {
 			}
 			return
 		}
-		if !t.take(c, kind, payload) {
+		if !t.deliver(c, kind, payload) {
 			return
 		}
-		if buf = payload[:0]; cap(buf) > keepBytes {
+		if buf = payload[:0]; cap(buf) > maxReusedBuffer {
 			buf = nil
 		}
 	}
 }
 
-// take passes a payload to dragonboat, which copies it, and reports whether to keep reading.
-func (t *carrier) take(c net.Conn, kind int, payload []byte) bool {
+// deliver passes a payload to dragonboat, which copies it, and reports whether to keep reading.
+func (t *tcpTransport) deliver(c net.Conn, kind int, payload []byte) bool {
 	switch kind {
 	case kindMessages:
 		var m pb.MessageBatch
@@ -299,8 +299,8 @@ func (t *carrier) take(c net.Conn, kind int, payload []byte) bool {
 		var chunk pb.Chunk
 		return chunk.Unmarshal(payload) == nil && t.chunks(chunk)
 	}
-	if c.SetWriteDeadline(time.Now().Add(pieceTime)) == nil {
-		_, _ = c.Write([]byte{farewell, farewell}) // the peer closes either way
+	if c.SetWriteDeadline(time.Now().Add(chunkTimeout)) == nil {
+		_, _ = c.Write([]byte{closeMarker, closeMarker}) // the peer closes either way
 	}
 	return false
 }
@@ -315,13 +315,13 @@ func readFrame(c net.Conn, buf []byte, plain bool, patience time.Duration) (kind
 		return 0, nil, err
 	}
 	switch binary.BigEndian.Uint16(head[:]) {
-	case farewell:
+	case closeMarker:
 		return 0, nil, nil
 	case magic:
 	default:
 		return 0, nil, fmt.Errorf("not a frame: %w", storage.ErrCorrupt)
 	}
-	if err := c.SetReadDeadline(time.Now().Add(pieceTime)); err != nil {
+	if err := c.SetReadDeadline(time.Now().Add(chunkTimeout)); err != nil {
 		return 0, nil, err
 	}
 	if _, err := io.ReadFull(c, head[2:]); err != nil {
@@ -333,13 +333,13 @@ func readFrame(c net.Conn, buf []byte, plain bool, patience time.Duration) (kind
 	}
 	payload = buf[:0]
 	for len(payload) < size {
-		n := min(size-len(payload), pieceBytes)
+		n := min(size-len(payload), chunkBytes)
 		if at := len(payload); cap(payload)-at < n {
 			payload = append(payload, make([]byte, n)...)
 		} else {
 			payload = payload[:at+n]
 		}
-		if err := c.SetReadDeadline(time.Now().Add(pieceTime)); err != nil {
+		if err := c.SetReadDeadline(time.Now().Add(chunkTimeout)); err != nil {
 			return 0, nil, err
 		}
 		if _, err := io.ReadFull(c, payload[len(payload)-n:]); err != nil {
@@ -392,17 +392,17 @@ type link struct {
 }
 
 // dial connects to another broker.
-func (t *carrier) dial(ctx context.Context, target string) (*link, error) {
+func (t *tcpTransport) dial(ctx context.Context, target string) (*link, error) {
 	if s := t.port.tls; s != nil {
 		c, err := s.Dial(ctx, "tcp", target)
 		return &link{c: c}, err
 	}
-	c, err := (&net.Dialer{Timeout: dialTime, KeepAlive: dialTime}).DialContext(ctx, "tcp", target)
+	c, err := (&net.Dialer{Timeout: dialTimeout, KeepAlive: dialTimeout}).DialContext(ctx, "tcp", target)
 	return &link{c: c, plain: true}, err
 }
 
 // GetConnection implements raftio.ITransport.
-func (t *carrier) GetConnection(ctx context.Context, target string) (raftio.IConnection, error) {
+func (t *tcpTransport) GetConnection(ctx context.Context, target string) (raftio.IConnection, error) {
 	l, err := t.dial(ctx, target)
 	if err != nil {
 		return nil, err
@@ -411,7 +411,7 @@ func (t *carrier) GetConnection(ctx context.Context, target string) (raftio.ICon
 }
 
 // GetSnapshotConnection implements raftio.ITransport.
-func (t *carrier) GetSnapshotConnection(ctx context.Context, target string) (raftio.ISnapshotConnection, error) {
+func (t *tcpTransport) GetSnapshotConnection(ctx context.Context, target string) (raftio.ISnapshotConnection, error) {
 	l, err := t.dial(ctx, target)
 	if err != nil {
 		return nil, err
@@ -430,12 +430,12 @@ func (l *link) send(kind, size int, m pb.Marshaler) error {
 	}
 	frame := l.buf[:headerSize+n]
 	putHeader(frame, kind, l.plain)
-	if cap(l.buf) > keepBytes {
+	if cap(l.buf) > maxReusedBuffer {
 		l.buf = nil
 	}
 	for len(frame) > 0 {
-		piece := frame[:min(len(frame), pieceBytes)]
-		if err := l.c.SetWriteDeadline(time.Now().Add(pieceTime)); err != nil {
+		piece := frame[:min(len(frame), chunkBytes)]
+		if err := l.c.SetWriteDeadline(time.Now().Add(chunkTimeout)); err != nil {
 			return err
 		}
 		if _, err := l.c.Write(piece); err != nil {
@@ -463,8 +463,8 @@ func (l snapshotLink) SendChunk(c pb.Chunk) error { return l.send(kindSnapshot, 
 
 // Close implements raftio.ISnapshotConnection. It waits for the peer's acknowledgement.
 func (l snapshotLink) Close() {
-	if l.c.SetDeadline(time.Now().Add(pieceTime)) == nil {
-		if _, err := l.c.Write([]byte{farewell, farewell}); err == nil {
+	if l.c.SetDeadline(time.Now().Add(chunkTimeout)) == nil {
+		if _, err := l.c.Write([]byte{closeMarker, closeMarker}); err == nil {
 			_, _ = io.ReadFull(l.c, make([]byte, 2)) // or it has closed
 		}
 	}

@@ -282,7 +282,7 @@ func TestRenewedCertificate(t *testing.T) {
 	p := listen(t, source)
 	tr, _, _ := serve(t, p)
 	shown := func() int64 {
-		l, err := tr.(*carrier).dial(t.Context(), p.address())
+		l, err := tr.(*tcpTransport).dial(t.Context(), p.address())
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -14,7 +14,7 @@ import (
 
 // HandOver transfers all of this broker's leaderships to other live voters, and waits for that or for ctx. Before a shutdown, it saves an election. It skips groups without another voter.
 func (rc *Reconciler) HandOver(ctx context.Context) error {
-	ctx, cancel := rc.node.Host().Bounded(ctx)
+	ctx, cancel := rc.node.Host().WithCommandTimeout(ctx)
 	defer cancel()
 	woken, done := rc.groups.wake.Wait()
 	defer done()

@@ -178,15 +178,15 @@ func (rc *Reconciler) planChange(ctx context.Context, r raft.LocalReplica, self 
 		return voters.Change{}, v.waits
 	}
 	running := rc.probeMembers(ctx, r.Shard, v.members, st)
-	s.Runs = func(r voters.Replica) bool { return r == self || running[r] }
+	s.IsRunning = func(r voters.Replica) bool { return r == self || running[r] }
 	answers := 0
 	for _, r := range v.members.Voters {
-		if s.Runs(r) {
+		if s.IsRunning(r) {
 			answers++
 		}
 	}
 	if answers <= len(v.members.Voters)/2 { // Raft has a quorum, so the probes are at fault: replace no broker
-		s.Late = func(storage.BrokerID) bool { return false }
+		s.IsOverdue = func(storage.BrokerID) bool { return false }
 	}
 	ch, waits = voters.Plan(v.members, s)
 	rc.groups.updateView(r.Shard, func(v *groupView) {
@@ -243,11 +243,11 @@ func (rc *Reconciler) probeReplica(ctx context.Context, shard uint64, r voters.R
 }
 
 // buildPlanInput returns the planner's input from cached state, before any probe.
-func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, st *root.State) voters.Sight {
-	s := voters.Sight{
+func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, st *root.State) voters.Observation {
+	s := voters.Observation{
 		Leader: self, Removed: st.WasRemoved, Numbered: st.Level >= root.LevelNumbers,
-		Runs: func(o voters.Replica) bool { return rc.isAlive(o.Broker) },
-		Late: func(b storage.BrokerID) bool { return rc.offlineFor(b) >= rc.cfg.ReplaceAfter },
+		IsRunning: func(o voters.Replica) bool { return rc.isAlive(o.Broker) },
+		IsOverdue: func(b storage.BrokerID) bool { return rc.offlineFor(b) >= rc.cfg.ReplaceAfter },
 		Choose: func(candidates []voters.Candidate, n int) []storage.BrokerID {
 			return rc.deps.ChooseVoters(r.Shard, candidates, n)
 		},
@@ -256,7 +256,7 @@ func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, s
 		leaving := b.State == root.BrokerDecommissioning
 		s.Brokers = append(s.Brokers, voters.Broker{
 			ID: b.ID, Since: b.AdmitTime, Leaving: leaving, Free: leaving && rc.canLeaveGroup(r, b.ID), Expected: b.Boot == 0,
-			Least: b.Generation, Fixed: b.AdvertisedLevel < root.LevelNumbers, Attributes: b.Attributes,
+			MinNumber: b.Generation, Fixed: b.AdvertisedLevel < root.LevelNumbers, Attributes: b.Attributes,
 		})
 	}
 	return s

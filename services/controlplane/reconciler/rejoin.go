@@ -72,7 +72,7 @@ func (rc *Reconciler) Replica(ctx context.Context, group uint64, number uint32) 
 	if have := rc.node.Host().Numbers.Number(group); have != number {
 		return 0, fmt.Errorf("expected replica %d of group %s, but replica %d is running here: %w", number, raft.GroupName(group), have, storage.ErrConflict)
 	}
-	if _, joining := rc.node.Host().Numbers.Came(group); joining {
+	if _, joining := rc.node.Host().Numbers.JoinState(group); joining {
 		return 0, fmt.Errorf("replica %d of group %s has not caught up yet: %w", number, raft.GroupName(group), storage.ErrUnavailable)
 	}
 	if _, err := rc.node.Read(ctx, group); err != nil {
@@ -126,7 +126,7 @@ func (rc *Reconciler) listDetachedGroups() (out []uint64) {
 	patience := 3 * rc.cfg.ElectionTimeout
 	for _, r := range rc.node.Replicas() {
 		v, _ := rc.groups.getView(r.Shard)
-		_, joining := rc.node.Host().Numbers.Came(r.Shard)
+		_, joining := rc.node.Host().Numbers.JoinState(r.Shard)
 		silent := !v.unreadableSince.IsZero() && time.Since(v.unreadableSince) > patience
 		if v.removed || joining || silent || r.Leader == 0 && time.Since(rc.opened) > patience && time.Since(v.since) > patience {
 			out = append(out, r.Shard)
@@ -186,7 +186,7 @@ func (rc *Reconciler) replaceReplicas(ctx context.Context, next map[uint64]raft.
 		return err
 	}
 	rc.askWait = 0
-	ctx, cancel := rc.node.Host().Bounded(ctx)
+	ctx, cancel := rc.node.Host().WithCommandTimeout(ctx)
 	defer cancel()
 	var g errgroup.Group
 	for shard, was := range old {
@@ -240,7 +240,7 @@ func (rc *Reconciler) markCaughtUp(ctx context.Context, groups []uint64) error {
 	var group sync.WaitGroup
 	complete := map[uint64]raft.Numbered{}
 	for _, shard := range groups {
-		own, later := rc.node.Host().Numbers.Later(shard)
+		own, later := rc.node.Host().Numbers.Override(shard)
 		if !later || !own.Joining {
 			continue
 		}
@@ -277,11 +277,11 @@ func (rc *Reconciler) markCaughtUp(ctx context.Context, groups []uint64) error {
 // RefreshSnapshots tries to replace the snapshots that were taken before the Raft directory was moved.
 func (rc *Reconciler) RefreshSnapshots(ctx context.Context) {
 	for _, r := range rc.node.Replicas() {
-		if rc.node.Host().SnapshotAt(r.Shard) == "" {
+		if rc.node.Host().MovedSnapshotPath(r.Shard) == "" {
 			continue
 		}
 		ctx, cancel := context.WithTimeout(ctx, raft.MemberAttempt)
-		err := rc.node.Host().KeepSnapshot(ctx, r.Shard)
+		err := rc.node.Host().RefreshMovedSnapshot(ctx, r.Shard)
 		cancel()
 		if err != nil {
 			rc.log.DebugContext(ctx, "failed to refresh a snapshot after the Raft directory was moved", "err", err)

@@ -64,7 +64,7 @@ func (s *survivor) exportGroup(ctx context.Context, shard uint64, to string) err
 
 func (s *survivor) hasApplied(shard uint64, log raft.Committed) bool {
 	i := slices.IndexFunc(s.node.Replicas(), func(r raft.LocalReplica) bool { return r.Shard == shard })
-	change, known := s.node.Host().Changed(shard)
+	change, known := s.node.Host().MembershipVersion(shard)
 	return known && i >= 0 && change >= log.Version && s.node.Replicas()[i].Applied >= log.Command
 }
 

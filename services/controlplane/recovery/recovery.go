@@ -73,19 +73,19 @@ type Request struct {
 //
 // Errors: storage.ErrDataDirRefused (the directory is in use, foreign or empty), storage.ErrConflict with the obstacle, storage.ErrUnavailable, and disk errors.
 func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report, err error) {
-	lock, err := raft.LockFolder(cfg.Dir)
+	lock, err := raft.LockDir(cfg.Dir)
 	if err != nil {
 		return out, fmt.Errorf("recover: %w", err)
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }()
-	if fresh, err := raft.InspectFolder(cfg.Dir, cfg.ID, deps.Level); err != nil || fresh {
+	if fresh, err := raft.InspectDir(cfg.Dir, cfg.ID, deps.Level); err != nil || fresh {
 		return out, fmt.Errorf("recover: %s holds no metadata of this broker: %w", cfg.Dir, errors.Join(err, storage.ErrDataDirRefused))
 	}
 	dir, err := filepath.Abs(cfg.Dir)
 	if err != nil {
 		return out, fmt.Errorf("recover: %w", err)
 	}
-	copied, err := raft.CopyFolder(dir)
+	copied, err := raft.CopyDir(dir)
 	if err != nil {
 		return out, fmt.Errorf("recover: %w", err)
 	}
@@ -99,7 +99,7 @@ func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report,
 	if err != nil {
 		return out, fmt.Errorf("recover: %w", err)
 	}
-	if out.Backup, err = raft.ExchangeFolder(dir, copied); err != nil {
+	if out.Backup, err = raft.ExchangeDir(dir, copied); err != nil {
 		return out, fmt.Errorf("recover: %w", err)
 	}
 	return out, nil
@@ -115,7 +115,7 @@ type survivor struct {
 	node      Node
 	cfg       Config
 	lost      func(storage.BrokerID) bool
-	doubles   *raft.Doubles
+	doubles   *raft.StandIns
 	out       Report
 	boot      storage.Boot
 	root      bool     // root's group is recovered here
@@ -125,14 +125,14 @@ type survivor struct {
 
 // openSurvivor opens the copied directory and starts its replicas.
 func openSurvivor(ctx context.Context, cfg Config, deps Deps, order Request) (s *survivor, err error) {
-	book := &raft.LocalBook{}
+	book := &raft.LocalAddresses{}
 	deps.Addresses, deps.TLS = book, nil
 	node, err := deps.Open(ctx, cfg.Config, deps.Deps)
 	if err != nil {
 		return nil, err
 	}
 	book.Set(cfg.ID.Broker, node.Host().Address)
-	s = &survivor{node: node, cfg: cfg, boot: order.Boot, doubles: raft.NewDoubles(cfg.Config, cfg.ID.Cluster, deps.Deps, book)}
+	s = &survivor{node: node, cfg: cfg, boot: order.Boot, doubles: raft.NewStandIns(cfg.Config, cfg.ID.Cluster, deps.Deps, book)}
 	s.lost = func(b storage.BrokerID) bool {
 		return b != cfg.ID.Broker && (order.Lost == nil || slices.Contains(order.Lost, b))
 	}
@@ -251,7 +251,7 @@ func (s *survivor) startAll(ctx context.Context) error {
 	if err := s.node.Start(raft.RootShard); err != nil {
 		return fmt.Errorf("start root: %w", err)
 	}
-	ctx, cancel := s.node.Host().Bounded(ctx)
+	ctx, cancel := s.node.Host().WithCommandTimeout(ctx)
 	defer cancel()
 	for !s.isRootReplayed() {
 		if !raft.Pause(ctx, storage.ErrUnavailable) {
@@ -264,12 +264,12 @@ func (s *survivor) startAll(ctx context.Context) error {
 		}
 	}
 	for _, r := range s.node.Replicas() { // stand-ins need the last snapshot, from the original directory or the copy
-		if _, err := os.Stat(s.node.Host().SnapshotAt(r.Shard)); err == nil {
+		if _, err := os.Stat(s.node.Host().MovedSnapshotPath(r.Shard)); err == nil {
 			continue
 		}
-		err := s.node.Host().KeepSnapshot(ctx, r.Shard)
+		err := s.node.Host().RefreshMovedSnapshot(ctx, r.Shard)
 		if errors.Is(err, storage.ErrConflict) {
-			err = s.linkMovedSnapshot(s.node.Host().SnapshotAt(r.Shard))
+			err = s.linkMovedSnapshot(s.node.Host().MovedSnapshotPath(r.Shard))
 		}
 		if err != nil {
 			return err

@@ -9,11 +9,11 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func removed(id storage.BrokerID) Result {
+func removedResult(id storage.BrokerID) Result {
 	return Result{Outcome: OutcomeRemoved, Detail: fmt.Sprintf("broker %s was removed from the cluster; an empty disk may join under a new id", id)}
 }
 
-func (s *State) admit(c *AdmitBroker) (*State, Result) {
+func (s *State) admitBroker(c *AdmitBroker) (*State, Result) {
 	if c.ID == 0 || c.Nonce.IsZero() || c.AdvertisedLevel < 1 {
 		return s, Result{Outcome: OutcomeInvalid, Detail: "malformed admission"}
 	}
@@ -23,7 +23,7 @@ func (s *State) admit(c *AdmitBroker) (*State, Result) {
 	_, known := s.Broker(c.ID)
 	switch {
 	case s.WasRemoved(c.ID):
-		return s, removed(c.ID)
+		return s, removedResult(c.ID)
 	case known: // only registration updates addresses, so a delayed duplicate is harmless
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case c.AdvertisedLevel < s.Level:
@@ -43,7 +43,7 @@ func (s *State) setBrokerState(c *SetBrokerState) (*State, Result) {
 	b, known := s.Broker(c.ID)
 	switch {
 	case s.WasRemoved(c.ID):
-		return s, removed(c.ID)
+		return s, removedResult(c.ID)
 	case !known:
 		return s, Result{Outcome: OutcomeUnknownBroker, Detail: "no broker of this id"}
 	case b.stateNonce == c.Nonce && b.State == c.To && b.StateVersion == c.ExpectVersion+1:
@@ -54,7 +54,7 @@ func (s *State) setBrokerState(c *SetBrokerState) (*State, Result) {
 		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("the broker is %s; make it active first", b.State)}
 	}
 	if b.State == BrokerActive && c.To != BrokerActive {
-		if why := s.tooFewWithout(c.ID); why != "" {
+		if why := s.checkPoliciesWithout(c.ID); why != "" {
 			return s, Result{Outcome: OutcomeConflict, Detail: why}
 		}
 	}
@@ -76,20 +76,20 @@ func (s *State) removeBroker(c *RemoveBroker) (*State, Result) {
 	case len(s.Removed) >= s.rules().maxRemoved:
 		return s, Result{Outcome: OutcomeLimit, Detail: "too many brokers were removed"}
 	}
-	return s.without(c.ID), Result{Outcome: OutcomeOK}
+	return s.withoutBroker(c.ID), Result{Outcome: OutcomeOK}
 }
 
-// without returns the state with an existing broker removed.
-func (s *State) without(id storage.BrokerID) *State {
+// withoutBroker returns the state with an existing broker removed.
+func (s *State) withoutBroker(id storage.BrokerID) *State {
 	next := *s
 	i, _ := s.brokerIndex(id)
 	next.Brokers = slices.Delete(slices.Clone(s.Brokers), i, i+1)
-	next.Removed = with(s.Removed, id)
+	next.Removed = insertSorted(s.Removed, id)
 	return &next
 }
 
-// with returns a copy of a sorted list with id inserted.
-func with(list []storage.BrokerID, id storage.BrokerID) []storage.BrokerID {
+// insertSorted returns a copy of a sorted list with id inserted.
+func insertSorted(list []storage.BrokerID, id storage.BrokerID) []storage.BrokerID {
 	at, there := slices.BinarySearch(list, id)
 	if there {
 		return list
@@ -97,11 +97,11 @@ func with(list []storage.BrokerID, id storage.BrokerID) []storage.BrokerID {
 	return slices.Insert(slices.Clone(list), at, id)
 }
 
-func (s *State) giveUp(c *GiveUpBrokers) (*State, Result) {
+func (s *State) declareLost(c *GiveUpBrokers) (*State, Result) {
 	next := s
 	for _, id := range c.IDs {
 		switch _, known := s.Broker(id); {
-		case s.WasGivenUp(id):
+		case s.WasDeclaredLost(id):
 			continue
 		case !known:
 			return s, Result{Outcome: OutcomeUnknownBroker, Detail: fmt.Sprintf("no broker %s", id)}
@@ -110,8 +110,8 @@ func (s *State) giveUp(c *GiveUpBrokers) (*State, Result) {
 		case len(next.Removed) >= s.rules().maxRemoved:
 			return s, Result{Outcome: OutcomeLimit, Detail: "too many brokers were removed"}
 		}
-		next = next.without(id)
-		next.GivenUp = with(next.GivenUp, id)
+		next = next.withoutBroker(id)
+		next.GivenUp = insertSorted(next.GivenUp, id)
 	}
 	return next, Result{Outcome: OutcomeOK, Already: next == s}
 }
@@ -120,7 +120,7 @@ func (s *State) brokerReady(c *BrokerReady) (*State, Result) {
 	b, known := s.Broker(c.ID)
 	switch {
 	case s.WasRemoved(c.ID):
-		return s, removed(c.ID)
+		return s, removedResult(c.ID)
 	case !known || c.Boot == 0:
 		return s, Result{Outcome: OutcomeUnknownBroker, Detail: "no broker of this id"}
 	case c.Boot != b.Boot:
@@ -139,7 +139,7 @@ func (s *State) retireReplicas(c *RetireReplicas) (*State, Result) {
 	b, known := s.Broker(c.ID)
 	switch {
 	case s.WasRemoved(c.ID):
-		return s, removed(c.ID)
+		return s, removedResult(c.ID)
 	case !known:
 		return s, Result{Outcome: OutcomeUnknownBroker, Detail: "no broker of this id"}
 	case b.Generation == c.ExpectGeneration+1:
@@ -153,7 +153,7 @@ func (s *State) retireReplicas(c *RetireReplicas) (*State, Result) {
 	return s.withBroker(b), Result{Outcome: OutcomeOK}
 }
 
-func (s *State) register(c *RegisterBroker) (*State, Result) {
+func (s *State) registerBroker(c *RegisterBroker) (*State, Result) {
 	if c.ID == 0 || c.Boot == 0 || c.Nonce.IsZero() || c.AdvertisedLevel < 1 {
 		return s, Result{Outcome: OutcomeInvalid, Detail: "malformed registration"}
 	}
@@ -161,7 +161,7 @@ func (s *State) register(c *RegisterBroker) (*State, Result) {
 		return s, Result{Outcome: OutcomeLimit, Detail: detail}
 	}
 	if s.WasRemoved(c.ID) {
-		return s, removed(c.ID)
+		return s, removedResult(c.ID)
 	}
 	b, known := s.Broker(c.ID)
 	switch {
@@ -181,11 +181,11 @@ func (s *State) register(c *RegisterBroker) (*State, Result) {
 	return s.withBroker(b), Result{Outcome: OutcomeOK}
 }
 
-func (s *State) refresh(c *RefreshBroker) (*State, Result) {
+func (s *State) refreshBroker(c *RefreshBroker) (*State, Result) {
 	b, known := s.Broker(c.ID)
 	switch {
 	case s.WasRemoved(c.ID):
-		return s, removed(c.ID)
+		return s, removedResult(c.ID)
 	case !known:
 		return s, Result{Outcome: OutcomeUnknownBroker, Detail: "the broker was never registered"}
 	case c.Boot != b.Boot:

@@ -26,14 +26,14 @@ func (s *State) claimBucket(c *ClaimBucket) (*State, Result) {
 	}
 	next := *s
 	next.Buckets = slices.Clone(s.Buckets)
-	b := s.bucket(s.claimed(c.URL))
+	b := s.bucket(s.claimURL(c.URL))
 	b.Claim = c.Next
-	next.put(b)
+	next.putBucket(b)
 	return &next, Result{Outcome: OutcomeOK}
 }
 
 func (s *State) sameBucket(c *ClaimBucket) (*State, Result) {
-	b, of := s.bucket(c.URL), s.claimed(c.SameAs)
+	b, of := s.bucket(c.URL), s.claimURL(c.SameAs)
 	switch {
 	case c.URL == "" || len(c.URL) > s.rules().maxURL || c.URL == of || c.Next.Epoch != 0:
 		return s, Result{Outcome: OutcomeInvalid, Detail: "want two URLs"}
@@ -47,7 +47,7 @@ func (s *State) sameBucket(c *ClaimBucket) (*State, Result) {
 	b.SameAs = of
 	next := *s
 	next.Buckets = slices.Clone(s.Buckets)
-	next.put(b)
+	next.putBucket(b)
 	return &next, Result{Outcome: OutcomeOK}
 }
 
@@ -58,7 +58,7 @@ func claimToProto(c tiering.Claim) *intrav1.BucketClaim {
 	return &intrav1.BucketClaim{Epoch: c.Epoch, Token: c.Token[:], Objection: c.Objection}
 }
 
-func (d *decoder) claim(p *intrav1.BucketClaim) (c tiering.Claim) {
+func (d *decoder) decodeClaim(p *intrav1.BucketClaim) (c tiering.Claim) {
 	if p == nil {
 		return c
 	}
@@ -68,10 +68,10 @@ func (d *decoder) claim(p *intrav1.BucketClaim) (c tiering.Claim) {
 	return c
 }
 
-func (d *decoder) buckets(all []*intrav1.BucketRecord) (out []Bucket) {
+func (d *decoder) decodeBuckets(all []*intrav1.BucketRecord) (out []Bucket) {
 	for i, b := range all {
 		d.bad = d.bad || i > 0 && all[i-1].Url >= b.Url || b.Claim != nil && b.MovedTo != ""
-		out = append(out, Bucket{URL: b.Url, Claim: d.claim(b.Claim), MovedTo: b.MovedTo, Moves: b.Moves, SameAs: b.SameAs})
+		out = append(out, Bucket{URL: b.Url, Claim: d.decodeClaim(b.Claim), MovedTo: b.MovedTo, Moves: b.Moves, SameAs: b.SameAs})
 	}
 	return out
 }

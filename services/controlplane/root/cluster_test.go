@@ -161,7 +161,7 @@ func TestPolicy(t *testing.T) {
 		f := founding(1)
 		f.Brokers = n
 		apply(t, one, f)
-		if p := one.State().Policy; p.ReplicationFactor != rf || p.Version != 1 || p.EffectiveMinReplicas() != rf/2+1 || len(one.State().rules().faults(p)) != 0 {
+		if p := one.State().Policy; p.ReplicationFactor != rf || p.Version != 1 || p.EffectiveMinReplicas() != rf/2+1 || len(one.State().rules().validatePolicy(p)) != 0 {
 			t.Fatalf("founded by %d: %+v", n, p)
 		}
 	}

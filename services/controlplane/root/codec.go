@@ -119,7 +119,7 @@ func decode(entry []byte, understood storage.Level) (Command, storage.Level, err
 	case *intrav1.RootCommand_PauseTiering:
 		cmd = &PauseTiering{ExpectVersion: b.PauseTiering.ExpectVersion, Paused: b.PauseTiering.Paused}
 	case *intrav1.RootCommand_ClaimBucket:
-		cmd = &ClaimBucket{URL: b.ClaimBucket.Url, Last: d.claim(b.ClaimBucket.Last), Next: d.claim(b.ClaimBucket.Next), SameAs: b.ClaimBucket.SameAs}
+		cmd = &ClaimBucket{URL: b.ClaimBucket.Url, Last: d.decodeClaim(b.ClaimBucket.Last), Next: d.decodeClaim(b.ClaimBucket.Next), SameAs: b.ClaimBucket.SameAs}
 	case *intrav1.RootCommand_MoveBucket:
 		c := b.MoveBucket
 		cmd = &MoveBucket{From: c.From, To: c.To, ExpectVersion: c.ExpectVersion, KeepClaim: c.KeepClaim}

@@ -159,7 +159,7 @@ func (d *decoder) attributes(as []*intrav1.Label) map[string]string {
 	return out
 }
 
-func (d *decoder) broker(b *intrav1.BrokerRecord) Broker {
+func (d *decoder) decodeBroker(b *intrav1.BrokerRecord) Broker {
 	out := Broker{ID: storage.BrokerID(b.Id), Boot: storage.Boot(b.Boot), JournalGroup: b.JournalGroup, Addresses: d.addresses(b.Addresses),
 		Attributes: d.attributes(b.Attributes), AdvertisedLevel: storage.Level(b.AdvertisedLevel), State: d.brokerState(b.State),
 		StateVersion: b.StateVersion, AdmitTime: storage.Time(b.AdmitTime), RegisterTime: storage.Time(b.RegisterTime),
@@ -174,8 +174,8 @@ func (d *decoder) broker(b *intrav1.BrokerRecord) Broker {
 	return out
 }
 
-// policies loads a snapshot's policies into a state.
-func (d *decoder) policies(p *intrav1.RootSnapshot, st *State) *State {
+// decodePolicies loads a snapshot's policies into a state.
+func (d *decoder) decodePolicies(p *intrav1.RootSnapshot, st *State) *State {
 	var all []NamedPolicy
 	for i, r := range p.Policies {
 		if i > 0 && p.Policies[i-1].GetName() >= r.GetName() || r.GetSettings() == nil || r.Version == 0 || r.Version > p.PolicyVersion {
@@ -189,10 +189,10 @@ func (d *decoder) policies(p *intrav1.RootSnapshot, st *State) *State {
 		next.policyNonces = append(next.policyNonces, metadata.Nonce(d.id(n)))
 	}
 	_, there := next.policyIndex(DefaultPolicy)
-	d.bad = d.bad || !there || !st.once(func(l storage.Level) bool { return len(all) <= rulesOf(l).maxPolicies }) ||
-		!st.once(func(l storage.Level) bool { return len(next.policyNonces) <= rulesOf(l).rememberedChanges })
+	d.bad = d.bad || !there || !st.everAllowed(func(l storage.Level) bool { return len(all) <= rulesOf(l).maxPolicies }) ||
+		!st.everAllowed(func(l storage.Level) bool { return len(next.policyNonces) <= rulesOf(l).rememberedChanges })
 	for _, p := range all {
-		d.bad = d.bad || !st.once(func(l storage.Level) bool { return len(rulesOf(l).allFaults(p)) == 0 }) || !st.once(func(l storage.Level) bool { return metadata.ValidPolicyNameAt(l, p.Name) == nil })
+		d.bad = d.bad || !st.everAllowed(func(l storage.Level) bool { return len(rulesOf(l).validateNamedPolicy(p)) == 0 }) || !st.everAllowed(func(l storage.Level) bool { return metadata.ValidPolicyNameAt(l, p.Name) == nil })
 	}
 	return next
 }

@@ -36,7 +36,7 @@ func (m *Machine) Apply(entry []byte) (Result, error) {
 	understood := m.understood
 	cmd, level, err := decode(entry, understood)
 	if err == nil {
-		if to := m.st.risesTo(cmd); to > understood {
+		if to := m.st.levelAfter(cmd); to > understood {
 			err = fmt.Errorf("the cluster is moving to feature level %d, but this version supports %d: %w", to, understood, storage.ErrNewerFormat)
 		}
 	}
@@ -57,28 +57,28 @@ func (m *Machine) Apply(entry []byte) (Result, error) {
 // apply returns the state after cmd; the same state if nothing changed.
 func (s *State) apply(cmd Command) (*State, Result) {
 	if c, ok := cmd.(*Found); ok {
-		return s.found(c)
+		return s.bootstrap(c)
 	}
-	if !s.Founded() {
-		return s, Result{Outcome: OutcomeNotFounded, Detail: "there is no cluster yet"}
+	if !s.Bootstrapped() {
+		return s, Result{Outcome: OutcomeNotBootstrapped, Detail: "there is no cluster yet"}
 	}
 	switch c := cmd.(type) {
 	case *ConfirmVnode:
-		return s.confirm(c)
+		return s.confirmVnode(c)
 	case *RegisterBroker:
-		return s.register(c)
+		return s.registerBroker(c)
 	case *RefreshBroker:
-		return s.refresh(c)
+		return s.refreshBroker(c)
 	case *SetLevel:
 		return s.setLevel(c)
 	case *AdmitBroker:
-		return s.admit(c)
+		return s.admitBroker(c)
 	case *SetBrokerState:
 		return s.setBrokerState(c)
 	case *RemoveBroker:
 		return s.removeBroker(c)
 	case *GiveUpBrokers:
-		return s.giveUp(c)
+		return s.declareLost(c)
 	case *BrokerReady:
 		return s.brokerReady(c)
 	case *RetireReplicas:
@@ -97,12 +97,12 @@ func (s *State) apply(cmd Command) (*State, Result) {
 	panic(fmt.Sprintf("root: no application of %T", cmd))
 }
 
-func (s *State) found(c *Found) (*State, Result) {
-	if s.Founded() {
+func (s *State) bootstrap(c *Found) (*State, Result) {
+	if s.Bootstrapped() {
 		if s.FoundNonce == c.Nonce && s.Cluster == c.Cluster {
 			return s, Result{Outcome: OutcomeOK, Already: true}
 		}
-		return s, Result{Outcome: OutcomeFounded, Detail: "the cluster was founded before"}
+		return s, Result{Outcome: OutcomeAlreadyBootstrapped, Detail: "the cluster was founded before"}
 	}
 	if r := rulesOf(c.Level); c.Cluster.IsZero() || c.Nonce.IsZero() || c.Broker == 0 || c.Vnodes < 1 || c.Vnodes > r.maxVnodes || c.Level < 1 ||
 		c.Brokers < 0 || c.Brokers > r.maxBrokers {
@@ -110,7 +110,7 @@ func (s *State) found(c *Found) (*State, Result) {
 	}
 	empty := *s
 	empty.Level = c.Level
-	next := empty.foundedBy(c.Brokers)
+	next := empty.withInitialPolicy(c.Brokers)
 	next.Cluster, next.FoundNonce = c.Cluster, c.Nonce
 	next.Ring = Ring{Version: 1, Vnodes: make([]Vnode, c.Vnodes)}
 	for i, arc := range EqualArcs(c.Vnodes) {
@@ -130,7 +130,7 @@ func EqualArcs(n int) []metadata.Arc {
 	return arcs
 }
 
-func (s *State) confirm(c *ConfirmVnode) (*State, Result) {
+func (s *State) confirmVnode(c *ConfirmVnode) (*State, Result) {
 	i := slices.IndexFunc(s.Ring.Vnodes, func(v Vnode) bool { return v.ID == c.Vnode })
 	switch {
 	case i < 0:
@@ -158,24 +158,24 @@ func (s *State) pauseTiering(c *PauseTiering) (*State, Result) {
 	return &next, Result{Outcome: OutcomeOK}
 }
 
-// risesTo returns the feature level after cmd, or 0 if cmd does not change it.
-func (s *State) risesTo(cmd Command) storage.Level {
+// levelAfter returns the feature level after cmd, or 0 if cmd does not change it.
+func (s *State) levelAfter(cmd Command) storage.Level {
 	switch c := cmd.(type) {
 	case *Found:
-		if !s.Founded() {
+		if !s.Bootstrapped() {
 			return c.Level
 		}
 	case *SetLevel:
-		if s.raises(c) {
+		if s.raisesLevel(c) {
 			return c.To
 		}
 	}
 	return 0
 }
 
-// raises reports whether c would raise the level of the cluster.
-func (s *State) raises(c *SetLevel) bool {
-	if !s.Founded() || s.Level != c.Expect || c.To <= c.Expect {
+// raisesLevel reports whether c would raise the level of the cluster.
+func (s *State) raisesLevel(c *SetLevel) bool {
+	if !s.Bootstrapped() || s.Level != c.Expect || c.To <= c.Expect {
 		return false
 	}
 	for _, b := range s.Brokers {
@@ -194,13 +194,13 @@ func (s *State) setLevel(c *SetLevel) (*State, Result) {
 		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("the cluster is at level %d", s.Level)}
 	case c.To < c.Expect:
 		return s, Result{Outcome: OutcomeInvalid, Detail: "a level never falls"}
-	case !s.raises(c):
+	case !s.raisesLevel(c):
 		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("not every registered broker has advertised level %d", c.To)}
 	}
 	raised := *s
 	raised.Level = c.To
 	next := raised.withPolicies(slices.Clone(s.Policies), s.PolicyVersion+1) // the version names the cluster's manifest, which has the level
-	if o, detail := s.worse(next, ""); o != OutcomeOK {
+	if o, detail := s.validateChangedPolicies(next, ""); o != OutcomeOK {
 		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("at level %d %s", c.To, detail)}
 	}
 	return next, Result{Outcome: OutcomeOK}

@@ -86,12 +86,12 @@ func register(boot storage.Boot, group uint64, n byte) *RegisterBroker {
 func TestFoundedOnce(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	m := New(storage.CurrentLevel)
-	want(t, m, register(1, 0, 9), OutcomeNotFounded)
+	want(t, m, register(1, 0, 9), OutcomeNotBootstrapped)
 	want(t, m, founding(0), OutcomeInvalid)
 	want(t, m, founding(MaxVnodes+1), OutcomeInvalid)
 	want(t, m, founding(4), OutcomeOK)
 	st := m.State()
-	if !st.Founded() || st.Level != 1 || st.Ring.Version != 1 || len(st.Ring.Vnodes) != 4 || st.Ring.Vnodes[3].Members[0] != broker {
+	if !st.Bootstrapped() || st.Level != 1 || st.Ring.Version != 1 || len(st.Ring.Vnodes) != 4 || st.Ring.Vnodes[3].Members[0] != broker {
 		t.Fatalf("founded: %+v", st)
 	}
 	if r := want(t, m, founding(4), OutcomeOK); !r.Already {
@@ -99,9 +99,9 @@ func TestFoundedOnce(t *testing.T) {
 	}
 	other := founding(8)
 	other.Nonce, other.Cluster = nonce(2), storage.ClusterID{2}
-	want(t, m, other, OutcomeFounded)
+	want(t, m, other, OutcomeAlreadyBootstrapped)
 	other.Cluster = storage.ClusterID{1}
-	want(t, m, other, OutcomeFounded)
+	want(t, m, other, OutcomeAlreadyBootstrapped)
 	if !reflect.DeepEqual(st, m.State()) {
 		t.Fatal("the recorded ring changed")
 	}
@@ -206,7 +206,7 @@ func TestLevelRisesWhenAllHaveAdvertisedIt(t *testing.T) {
 	want(t, m, &SetLevel{Expect: 1, To: 1}, OutcomeConflict)
 	want(t, m, &SetLevel{Expect: 2, To: 1}, OutcomeInvalid)
 	fresh := New(1)
-	if err := fresh.Restore(bytes.NewReader(snapshot(t, m))); !errors.Is(err, storage.ErrNewerFormat) || fresh.State().Founded() {
+	if err := fresh.Restore(bytes.NewReader(snapshot(t, m))); !errors.Is(err, storage.ErrNewerFormat) || fresh.State().Bootstrapped() {
 		t.Fatalf("an older replica took the snapshot: %v", err)
 	}
 }
@@ -365,7 +365,7 @@ func replicasAgree(t *rapid.T, tally map[string]int) {
 
 // neverFalls: a cluster stays what it is; boots, journal groups and the level only rise.
 func neverFalls(t *rapid.T, before, after *State) {
-	if before.Founded() && (after.Cluster != before.Cluster || len(after.Ring.Vnodes) != len(before.Ring.Vnodes) || after.Level < before.Level) {
+	if before.Bootstrapped() && (after.Cluster != before.Cluster || len(after.Ring.Vnodes) != len(before.Ring.Vnodes) || after.Level < before.Level) {
 		t.Fatalf("the cluster changed from %+v to %+v", before, after)
 	}
 	for _, id := range before.Removed {
@@ -373,11 +373,11 @@ func neverFalls(t *rapid.T, before, after *State) {
 			t.Fatalf("broker %s came back", id)
 		}
 	}
-	if len(after.rules().faults(after.Policy)) > 0 && after.Founded() || after.PolicyVersion < before.PolicyVersion {
+	if len(after.rules().validatePolicy(after.Policy)) > 0 && after.Bootstrapped() || after.PolicyVersion < before.PolicyVersion {
 		t.Fatalf("the policy became %+v", after.Policy)
 	}
 	for _, p := range after.Policies {
-		if f := after.rules().allFaults(p); len(f) > 0 {
+		if f := after.rules().validateNamedPolicy(p); len(f) > 0 {
 			t.Fatalf("policy %s has faults: %s", p.Name, f)
 		}
 	}

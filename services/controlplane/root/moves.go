@@ -50,14 +50,14 @@ func (s *State) moveBucket(c *MoveBucket) (*State, Result) {
 		here.Claim = old.Claim
 	}
 	old.Claim = tiering.Claim{}
-	next.put(old)
+	next.putBucket(old)
 	for i := range next.Buckets {
 		if b := &next.Buckets[i]; b.URL == from || b.MovedTo == from {
 			b.MovedTo = c.To
 		}
 	}
 	here.MovedTo, here.Moves = "", here.Moves+1
-	next.put(here)
+	next.putBucket(here)
 	return &next, Result{Outcome: OutcomeOK}
 }
 
@@ -69,8 +69,8 @@ func (s *State) bucket(url string) Bucket {
 	return Bucket{URL: url}
 }
 
-// put stores a bucket in an unpublished state.
-func (s *State) put(b Bucket) {
+// putBucket stores a bucket in an unpublished state.
+func (s *State) putBucket(b Bucket) {
 	i, ok := s.bucketIndex(b.URL)
 	if !ok {
 		s.Buckets = slices.Insert(s.Buckets, i, b)

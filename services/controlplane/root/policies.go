@@ -106,8 +106,8 @@ func (s Settings) Change(c Settings, unset []string) Settings {
 	return s
 }
 
-// over returns p overridden by the explicit values. The version is unchanged.
-func (s Settings) over(p Policy) Policy {
+// applyTo returns p overridden by the explicit values. The version is unchanged.
+func (s Settings) applyTo(p Policy) Policy {
 	set(&p.ReplicationFactor, s.ReplicationFactor)
 	set(&p.MinReplicas, s.MinReplicas)
 	set(&p.Acks, s.Acks)
@@ -155,9 +155,9 @@ type NamedPolicy struct {
 	Policy
 }
 
-// allFaults returns all problems with a policy's explicit and effective values.
-func (r *rules) allFaults(p NamedPolicy) []string {
-	out := r.faults(p.Policy)
+// validateNamedPolicy returns all problems with a policy's explicit and effective values.
+func (r *rules) validateNamedPolicy(p NamedPolicy) []string {
+	out := r.validatePolicy(p.Policy)
 	if n := p.Settings.MinReplicas; n != nil && *n == 0 {
 		out = append(out, "min_replicas 0: want the quorum or more; unset, it follows the quorum")
 	}
@@ -212,11 +212,11 @@ func (s *State) withPolicies(all []NamedPolicy, version uint64) *State {
 	next.Policies, next.PolicyVersion = all, version
 	def := s.rules().builtIn
 	if i, ok := next.policyIndex(DefaultPolicy); ok {
-		def = all[i].Settings.over(def)
+		def = all[i].Settings.applyTo(def)
 	}
 	for i := range all {
 		version := all[i].Version
-		all[i].Policy = all[i].Settings.over(def)
+		all[i].Policy = all[i].Settings.applyTo(def)
 		all[i].Version = version
 		if all[i].Name == DefaultPolicy {
 			next.Policy = all[i].Policy
@@ -225,29 +225,29 @@ func (s *State) withPolicies(all []NamedPolicy, version uint64) *State {
 	return &next
 }
 
-// foundedBy returns the state with the default policy for a cluster of n initial brokers.
-func (s *State) foundedBy(n int) *State {
-	rf := min(s.rules().foundingFactor, max(1, n))
+// withInitialPolicy returns the state with the default policy for a cluster of n initial brokers.
+func (s *State) withInitialPolicy(n int) *State {
+	rf := min(s.rules().maxInitialFactor, max(1, n))
 	return s.withPolicies([]NamedPolicy{{Name: DefaultPolicy, Settings: Settings{ReplicationFactor: &rf}, Policy: Policy{Version: 1}}}, 1)
 }
 
-// needs describes the brokers that a policy requires to open a segment.
-type needs struct {
+// requirements describes the brokers that a policy requires to open a segment.
+type requirements struct {
 	brokers, domains int
 	attribute        string
 }
 
-func (p Policy) needs() needs {
-	n := needs{brokers: p.EffectiveMinReplicas()}
+func (p Policy) requirements() requirements {
+	n := requirements{brokers: p.EffectiveMinReplicas()}
 	if p.Placement == PlacementHard {
 		n.domains, n.attribute = p.MinDomains, p.SpreadBy
 	}
 	return n
 }
 
-// tooFew returns why the active brokers, excluding one, cannot satisfy a policy, or "".
-func (s *State) tooFew(p Policy, but storage.BrokerID) string {
-	need, n, domains := p.needs(), 0, map[string]bool{}
+// checkEnoughBrokers returns why the active brokers, excluding one, cannot satisfy a policy, or "".
+func (s *State) checkEnoughBrokers(p Policy, but storage.BrokerID) string {
+	need, n, domains := p.requirements(), 0, map[string]bool{}
 	for _, b := range s.Brokers {
 		if b.State == BrokerActive && b.Boot > 0 && b.ID != but {
 			n++
@@ -267,42 +267,42 @@ func (s *State) tooFew(p Policy, but storage.BrokerID) string {
 	return ""
 }
 
-// said prefixes a message with the policy's name, unless it is the policy being changed.
-func said(meant, name, what string) string {
+// prefixPolicy prefixes a message with the policy's name, unless it is the policy being changed.
+func prefixPolicy(meant, name, what string) string {
 	if name == meant {
 		return what
 	}
 	return "policy " + name + ": " + what
 }
 
-// tooFewWithout describes the policies that cannot be satisfied without a broker.
-func (s *State) tooFewWithout(id storage.BrokerID) string {
+// checkPoliciesWithout describes the policies that cannot be satisfied without a broker.
+func (s *State) checkPoliciesWithout(id storage.BrokerID) string {
 	var out []string
 	for _, p := range s.Policies {
-		if why := s.tooFew(p.Policy, id); why != "" {
-			out = append(out, said(DefaultPolicy, p.Name, why))
+		if why := s.checkEnoughBrokers(p.Policy, id); why != "" {
+			out = append(out, prefixPolicy(DefaultPolicy, p.Name, why))
 		}
 	}
 	return strings.Join(out, "; ")
 }
 
-// worse validates every policy whose effective values differ in next. A new policy may require as many brokers as "default", even before all initial brokers have joined.
-func (s *State) worse(next *State, changed string) (Outcome, string) {
+// validateChangedPolicies validates every policy whose effective values differ in next. A new policy may require as many brokers as "default", even before all initial brokers have joined.
+func (s *State) validateChangedPolicies(next *State, changed string) (Outcome, string) {
 	var faults, few []string
 	for _, p := range next.Policies {
 		i, there := s.policyIndex(p.Name)
 		if there && s.Policies[i].Policy == p.Policy {
 			continue
 		}
-		for _, f := range next.rules().allFaults(p) {
-			faults = append(faults, said(changed, p.Name, f))
+		for _, f := range next.rules().validateNamedPolicy(p) {
+			faults = append(faults, prefixPolicy(changed, p.Name, f))
 		}
 		if !there {
 			i, there = s.policyIndex(DefaultPolicy)
 		}
-		if !there || s.Policies[i].needs() != p.needs() {
-			if why := s.tooFew(p.Policy, 0); why != "" {
-				few = append(few, said(changed, p.Name, why))
+		if !there || s.Policies[i].requirements() != p.requirements() {
+			if why := s.checkEnoughBrokers(p.Policy, 0); why != "" {
+				few = append(few, prefixPolicy(changed, p.Name, why))
 			}
 		}
 	}
@@ -315,8 +315,8 @@ func (s *State) worse(next *State, changed string) (Outcome, string) {
 	return OutcomeOK, ""
 }
 
-// policyChange runs the checks shared by UpdatePolicy and DeletePolicy. It returns false if the command should be applied.
-func (s *State) policyChange(n metadata.Nonce, expect uint64) (Result, bool) {
+// checkPolicyChange runs the checks shared by UpdatePolicy and DeletePolicy. It returns false if the command should be applied.
+func (s *State) checkPolicyChange(n metadata.Nonce, expect uint64) (Result, bool) {
 	switch {
 	case n.IsZero():
 		return Result{Outcome: OutcomeInvalid, Detail: "a change of the policy without a nonce"}, true
@@ -328,19 +328,19 @@ func (s *State) policyChange(n metadata.Nonce, expect uint64) (Result, bool) {
 	return Result{}, false
 }
 
-// changed returns the state after a policy change.
-func (s *State) changed(all []NamedPolicy, n metadata.Nonce) *State {
+// withPolicyChange returns the state after a policy change.
+func (s *State) withPolicyChange(all []NamedPolicy, n metadata.Nonce) *State {
 	next := s.withPolicies(all, s.PolicyVersion+1)
 	next.policyNonces = append(slices.Clone(s.policyNonces), n)
 	next.policyNonces = next.policyNonces[max(0, len(next.policyNonces)-s.rules().rememberedChanges):]
 	return next
 }
 
-// Try returns the state and result that a command would produce, without applying it.
-func (s *State) Try(c Command) (*State, Result) { return s.apply(c) }
+// DryRun returns the state and result that a command would produce, without applying it.
+func (s *State) DryRun(c Command) (*State, Result) { return s.apply(c) }
 
 func (s *State) updatePolicy(c *UpdatePolicy) (*State, Result) {
-	if r, done := s.policyChange(c.Nonce, c.ExpectVersion); done {
+	if r, done := s.checkPolicyChange(c.Nonce, c.ExpectVersion); done {
 		return s, r
 	}
 	name := c.Name
@@ -369,15 +369,15 @@ func (s *State) updatePolicy(c *UpdatePolicy) (*State, Result) {
 	}
 	all[i].Settings = all[i].Settings.Change(c.Change, c.Unset)
 	all[i].Version = s.PolicyVersion + 1
-	next := s.changed(all, c.Nonce)
-	if o, detail := s.worse(next, name); o != OutcomeOK {
+	next := s.withPolicyChange(all, c.Nonce)
+	if o, detail := s.validateChangedPolicies(next, name); o != OutcomeOK {
 		return s, Result{Outcome: o, Detail: detail}
 	}
 	return next, Result{Outcome: OutcomeOK}
 }
 
 func (s *State) deletePolicy(c *DeletePolicy) (*State, Result) {
-	if r, done := s.policyChange(c.Nonce, c.ExpectVersion); done {
+	if r, done := s.checkPolicyChange(c.Nonce, c.ExpectVersion); done {
 		return s, r
 	}
 	i, there := s.policyIndex(c.Name)
@@ -387,5 +387,5 @@ func (s *State) deletePolicy(c *DeletePolicy) (*State, Result) {
 	case s.Policies[i].Name == DefaultPolicy:
 		return s, Result{Outcome: OutcomeConflict, Detail: "the policy default always exists"}
 	}
-	return s.changed(slices.Delete(slices.Clone(s.Policies), i, i+1), c.Nonce), Result{Outcome: OutcomeOK}
+	return s.withPolicyChange(slices.Delete(slices.Clone(s.Policies), i, i+1), c.Nonce), Result{Outcome: OutcomeOK}
 }

@@ -171,7 +171,7 @@ func TestLikeTheLastSegment(t *testing.T) {
 	p := Policy{MinReplicas: 3, Placement: PlacementHard, MinDomains: 3, SpreadBy: "zone"}
 	for rf := 1; rf <= MaxReplicationFactor; rf++ {
 		for _, q := range []int{rf/2 + 1, rf} {
-			if l := p.Like(rf, q); l.Quorum() != q || l.ReplicationFactor != rf || l.EffectiveMinReplicas() != q || l.needs().domains != 0 {
+			if l := p.WithReplication(rf, q); l.Quorum() != q || l.ReplicationFactor != rf || l.EffectiveMinReplicas() != q || l.requirements().domains != 0 {
 				t.Errorf("like %d of %d: %+v", q, rf, l)
 			}
 		}

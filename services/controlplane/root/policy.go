@@ -80,8 +80,8 @@ func (p Policy) Tiers() tiering.Policy {
 		RetentionBytes: p.RetentionMaxBytes, LocalAge: p.LocalRetentionMaxAge, LocalBytes: p.LocalRetentionMaxBytes}
 }
 
-// Like returns the policy with the replication factor and quorum of an existing segment.
-func (p Policy) Like(replicationFactor, quorum int) Policy {
+// WithReplication returns the policy with the replication factor and quorum of an existing segment.
+func (p Policy) WithReplication(replicationFactor, quorum int) Policy {
 	p.ReplicationFactor, p.MinReplicas, p.MinDomains, p.Acks, p.Placement = replicationFactor, 0, 1, AcksQuorum, PlacementSoft
 	if quorum > p.Quorum() {
 		p.Acks = AcksAll
@@ -105,8 +105,8 @@ func (p Policy) EffectiveMinReplicas() int {
 	return p.MinReplicas
 }
 
-// faults returns all problems with the policy.
-func (r *rules) faults(p Policy) []string {
+// validatePolicy returns all problems with the policy.
+func (r *rules) validatePolicy(p Policy) []string {
 	var out []string
 	fault := func(bad bool, format string, args ...any) {
 		if bad {
@@ -133,15 +133,15 @@ func (r *rules) faults(p Policy) []string {
 	fault(r.maxRanges > 0 && (p.MaxRanges < 1 || p.MaxRanges > r.maxRanges), "max_ranges %d: want 1 to %d", p.MaxRanges, r.maxRanges)
 	fault(p.GroupMaxIdle.On && p.GroupMaxIdle.Value < time.Second, "group_max_idle %v: want 1s or more, or off",
 		p.GroupMaxIdle.Value)
-	return slices.Concat(out, r.segmentFaults(p.SegmentMaxBytes, p.SegmentMaxAge), r.tierFaults(p))
+	return slices.Concat(out, r.validateSegmentLimits(p.SegmentMaxBytes, p.SegmentMaxAge), r.validateTiering(p))
 }
 
-// SegmentFaults validates the segment size and age limits at the newest feature level.
-func SegmentFaults(maxBytes uint64, maxAge time.Duration) []string {
-	return rulesOf(storage.CurrentLevel).segmentFaults(maxBytes, maxAge)
+// ValidateSegmentLimits validates the segment size and age limits at the newest feature level.
+func ValidateSegmentLimits(maxBytes uint64, maxAge time.Duration) []string {
+	return rulesOf(storage.CurrentLevel).validateSegmentLimits(maxBytes, maxAge)
 }
 
-func (r *rules) segmentFaults(maxBytes uint64, maxAge time.Duration) (out []string) {
+func (r *rules) validateSegmentLimits(maxBytes uint64, maxAge time.Duration) (out []string) {
 	if maxBytes < r.minSegmentMaxBytes || maxBytes > r.maxSegmentMaxBytes {
 		out = append(out, fmt.Sprintf("segment_max_bytes %d: want %d (64 KiB) to %d (1 TiB)", maxBytes, r.minSegmentMaxBytes, r.maxSegmentMaxBytes))
 	}
@@ -151,8 +151,8 @@ func (r *rules) segmentFaults(maxBytes uint64, maxAge time.Duration) (out []stri
 	return out
 }
 
-// tierFaults validates the retention and tiering settings. Segments expire whole, so a nonzero limit must allow at least one segment.
-func (r *rules) tierFaults(p Policy) (out []string) {
+// validateTiering validates the retention and tiering settings. Segments expire whole, so a nonzero limit must allow at least one segment.
+func (r *rules) validateTiering(p Policy) (out []string) {
 	fault := func(bad bool, format string, args ...any) {
 		if bad {
 			out = append(out, fmt.Sprintf(format, args...))

@@ -11,9 +11,9 @@ import (
 // SetClaim replaces the claim on a bucket in an unpublished state that owns its
 // Buckets. Only a cluster recovery edits a state outside the Raft log.
 func (s *State) SetClaim(url string, c tiering.Claim) {
-	b := s.bucket(s.claimed(url))
+	b := s.bucket(s.claimURL(url))
 	b.Claim = c
-	s.put(b)
+	s.putBucket(b)
 }
 
 // Snapshot prepares a snapshot of an edited state.
@@ -26,7 +26,7 @@ func (s *State) Reload() (*State, error) {
 	if err := s.Snapshot().Write(&image); err != nil {
 		return nil, err
 	}
-	st, _, err := read(&image, storage.CurrentLevel)
+	st, _, err := readSnapshot(&image, storage.CurrentLevel)
 	if err != nil {
 		return nil, fmt.Errorf("rebuild root: %w", err)
 	}

@@ -117,8 +117,8 @@ func (s *State) WasRemoved(id storage.BrokerID) bool {
 	return ok
 }
 
-// WasGivenUp reports whether an operator declared a broker and its data lost.
-func (s *State) WasGivenUp(id storage.BrokerID) bool {
+// WasDeclaredLost reports whether an operator declared a broker and its data lost.
+func (s *State) WasDeclaredLost(id storage.BrokerID) bool {
 	_, ok := slices.BinarySearch(s.GivenUp, id)
 	return ok
 }
@@ -137,10 +137,10 @@ type Bucket struct {
 }
 
 // Claim is the newest claim on the bucket of a URL; its Epoch is 0 if there is none.
-func (s *State) Claim(url string) tiering.Claim { return s.bucket(s.claimed(url)).Claim }
+func (s *State) Claim(url string) tiering.Claim { return s.bucket(s.claimURL(url)).Claim }
 
-// claimed returns the URL under which a bucket's claim is stored.
-func (s *State) claimed(url string) string {
+// claimURL returns the URL under which a bucket's claim is stored.
+func (s *State) claimURL(url string) string {
 	b := s.bucket(url)
 	if b.SameAs == "" {
 		return url
@@ -152,8 +152,8 @@ func (s *State) bucketIndex(url string) (int, bool) {
 	return slices.BinarySearchFunc(s.Buckets, url, func(b Bucket, url string) int { return strings.Compare(b.URL, url) })
 }
 
-// Founded reports whether the cluster exists.
-func (s *State) Founded() bool { return !s.Cluster.IsZero() }
+// Bootstrapped reports whether the cluster exists.
+func (s *State) Bootstrapped() bool { return !s.Cluster.IsZero() }
 
 // Broker returns the broker of this id.
 func (s *State) Broker(id storage.BrokerID) (Broker, bool) {
@@ -311,17 +311,17 @@ type Outcome uint8
 
 // Outcomes. The values appear in Raft results and must not change.
 const (
-	OutcomeOK              Outcome = 1
-	OutcomeNotFounded      Outcome = 2
-	OutcomeFounded         Outcome = 3 // with a different nonce
-	OutcomeCloneOrRollback Outcome = 4
-	OutcomeUnknownBroker   Outcome = 5
-	OutcomeStaleBoot       Outcome = 6
-	OutcomeConflict        Outcome = 7
-	OutcomeInvalid         Outcome = 8
-	OutcomeLimit           Outcome = 9
-	OutcomeRemoved         Outcome = 10 // the broker was permanently removed
-	OutcomeUnknownPolicy   Outcome = 11
+	OutcomeOK                  Outcome = 1
+	OutcomeNotBootstrapped     Outcome = 2
+	OutcomeAlreadyBootstrapped Outcome = 3 // with a different nonce
+	OutcomeCloneOrRollback     Outcome = 4
+	OutcomeUnknownBroker       Outcome = 5
+	OutcomeStaleBoot           Outcome = 6
+	OutcomeConflict            Outcome = 7
+	OutcomeInvalid             Outcome = 8
+	OutcomeLimit               Outcome = 9
+	OutcomeRemoved             Outcome = 10 // the broker was permanently removed
+	OutcomeUnknownPolicy       Outcome = 11
 )
 
 // Result is the deterministic response to a command.

@@ -25,8 +25,8 @@ type rules struct {
 	maxSegmentMaxAge     time.Duration
 	maxRanges            int // 0 disables automatic splits
 
-	foundingFactor int    // highest default replication factor of a new cluster
-	builtIn        Policy // what "default" inherits
+	maxInitialFactor int    // highest default replication factor of a new cluster
+	builtIn          Policy // what "default" inherits
 }
 
 // byLevel holds the rules of each feature level. Released levels must never change. The package's constants match the newest level.
@@ -39,7 +39,7 @@ func levelOne() rules {
 		maxMoveURL:  metadata.MaxBucketURL,
 		maxPolicies: MaxPolicies, rememberedChanges: 16, maxReplicationFactor: MaxReplicationFactor,
 		minSegmentMaxBytes: 64 << 10, maxSegmentMaxBytes: 1 << 40, minSegmentMaxAge: time.Second, maxSegmentMaxAge: 366 * 24 * time.Hour,
-		foundingFactor: 3,
+		maxInitialFactor: 3,
 		builtIn: Policy{ReplicationFactor: 3, Acks: AcksQuorum, SpreadBy: "zone", MinDomains: 1, Placement: PlacementSoft,
 			SegmentMaxBytes: DefaultSegmentMaxBytes, SegmentMaxAge: DefaultSegmentMaxAge, Tiering: true},
 	}
@@ -59,8 +59,8 @@ func rulesOf(level storage.Level) *rules {
 
 func (s *State) rules() *rules { return rulesOf(s.Level) }
 
-// once reports whether a value was valid at the current or any earlier feature level.
-func (s *State) once(allowed func(storage.Level) bool) bool {
+// everAllowed reports whether a value was valid at the current or any earlier feature level.
+func (s *State) everAllowed(allowed func(storage.Level) bool) bool {
 	for l := storage.FirstLevel; l <= max(s.Level, storage.FirstLevel); l++ {
 		if allowed(l) {
 			return true

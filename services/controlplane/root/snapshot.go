@@ -27,7 +27,7 @@ func (m *Machine) Snapshot() *Snapshot { return &Snapshot{m.st, m.applied} }
 func (s *Snapshot) Write(w io.Writer) error {
 	p := &intrav1.RootSnapshot{Level: uint32(max(s.applied, s.st.Level)), ClusterLevel: uint32(s.st.Level),
 		RingVersion: s.st.Ring.Version, TieringPaused: s.st.TieringPaused, TieringVersion: s.st.TieringVersion}
-	if s.st.Founded() {
+	if s.st.Bootstrapped() {
 		p.ClusterId, p.FoundNonce = s.st.Cluster[:], s.st.FoundNonce[:]
 	}
 	for _, v := range s.st.Ring.Vnodes {
@@ -76,7 +76,7 @@ func (m *Machine) Restore(in io.Reader) error {
 	if m.stopped != nil {
 		return m.stopped
 	}
-	st, applied, err := read(in, m.understood)
+	st, applied, err := readSnapshot(in, m.understood)
 	if err != nil {
 		m.stopped = fmt.Errorf("restore root snapshot: %w", err)
 		return m.stopped
@@ -85,7 +85,7 @@ func (m *Machine) Restore(in io.Reader) error {
 	return nil
 }
 
-func read(in io.Reader, understood storage.Level) (*State, storage.Level, error) {
+func readSnapshot(in io.Reader, understood storage.Level) (*State, storage.Level, error) {
 	b, err := io.ReadAll(io.LimitReader(in, maxSnapshot+1))
 	if err != nil {
 		return nil, 0, err
@@ -124,17 +124,17 @@ func read(in io.Reader, understood storage.Level) (*State, storage.Level, error)
 			d.bad = true
 			break
 		}
-		st.Brokers = append(st.Brokers, d.broker(b))
+		st.Brokers = append(st.Brokers, d.decodeBroker(b))
 	}
 	st.Removed, st.GivenUp = d.ids(p.Removed), d.ids(p.GivenUp)
-	st.Buckets = d.buckets(p.Buckets)
-	d.bad = d.bad || !st.once(func(l storage.Level) bool { return len(p.Vnodes) <= rulesOf(l).maxVnodes }) || !st.once(func(l storage.Level) bool { return len(p.Brokers) <= rulesOf(l).maxBrokers }) ||
-		!st.once(func(l storage.Level) bool { return len(p.Removed) <= rulesOf(l).maxRemoved }) || !st.once(func(l storage.Level) bool { return len(p.Buckets) <= rulesOf(l).maxBuckets })
+	st.Buckets = d.decodeBuckets(p.Buckets)
+	d.bad = d.bad || !st.everAllowed(func(l storage.Level) bool { return len(p.Vnodes) <= rulesOf(l).maxVnodes }) || !st.everAllowed(func(l storage.Level) bool { return len(p.Brokers) <= rulesOf(l).maxBrokers }) ||
+		!st.everAllowed(func(l storage.Level) bool { return len(p.Removed) <= rulesOf(l).maxRemoved }) || !st.everAllowed(func(l storage.Level) bool { return len(p.Buckets) <= rulesOf(l).maxBuckets })
 	switch {
 	case p.PolicyVersion != 0:
-		st = d.policies(&p, st)
-	case st.Founded():
-		st = st.foundedBy(1)
+		st = d.decodePolicies(&p, st)
+	case st.Bootstrapped():
+		st = st.withInitialPolicy(1)
 	}
 	if d.bad {
 		return nil, 0, fmt.Errorf("malformed: %w", storage.ErrCorrupt)

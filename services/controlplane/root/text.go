@@ -65,25 +65,25 @@ func ParseSettings(texts []Text) (s Settings, err error) {
 		var parse error
 		switch v := settings[i].at(&s).(type) {
 		case **int:
-			*v, parse = value(strconv.Atoi(t.Text))
+			*v, parse = parseValue(strconv.Atoi(t.Text))
 		case **uint64:
-			*v, parse = value(strconv.ParseUint(t.Text, 10, 64))
+			*v, parse = parseValue(strconv.ParseUint(t.Text, 10, 64))
 		case **bool:
-			*v, parse = value(strconv.ParseBool(t.Text))
+			*v, parse = parseValue(strconv.ParseBool(t.Text))
 		case **string:
 			*v = &t.Text
 		case **time.Duration:
-			*v, parse = value(time.ParseDuration(t.Text))
+			*v, parse = parseValue(time.ParseDuration(t.Text))
 		case **Acks:
 			n, err := strconv.ParseUint(t.Text, 10, 8)
-			*v, parse = value(Acks(n), err)
+			*v, parse = parseValue(Acks(n), err)
 		case **Placement:
 			n, err := strconv.ParseUint(t.Text, 10, 8)
-			*v, parse = value(Placement(n), err)
+			*v, parse = parseValue(Placement(n), err)
 		case **tiering.Limit[time.Duration]:
-			*v, parse = limit(t, time.ParseDuration)
+			*v, parse = parseLimit(t, time.ParseDuration)
 		case **tiering.Limit[uint64]:
-			*v, parse = limit(t, func(s string) (uint64, error) { return strconv.ParseUint(s, 10, 64) })
+			*v, parse = parseLimit(t, func(s string) (uint64, error) { return strconv.ParseUint(s, 10, 64) })
 		}
 		if parse != nil {
 			return s, fmt.Errorf("setting %s: %.80q: %w", t.Name, t.Text, storage.ErrInvalid)
@@ -92,12 +92,12 @@ func ParseSettings(texts []Text) (s Settings, err error) {
 	return s, nil
 }
 
-func value[T any](v T, err error) (*T, error) { return &v, err }
+func parseValue[T any](v T, err error) (*T, error) { return &v, err }
 
-func limit[T ~int64 | ~uint64](t Text, parse func(string) (T, error)) (*tiering.Limit[T], error) {
+func parseLimit[T ~int64 | ~uint64](t Text, parse func(string) (T, error)) (*tiering.Limit[T], error) {
 	if t.Off {
 		return &tiering.Limit[T]{}, nil
 	}
 	v, err := parse(t.Text)
-	return value(tiering.Max(v), err)
+	return parseValue(tiering.Max(v), err)
 }

@@ -9,42 +9,42 @@ import (
 
 // What the next change of a group waits for.
 const (
-	waitsOneMore = "one more live broker"
-	waitsTwoMore = "two more live brokers"
-	waitsVoter   = "a voter that is down"
-	waitsFree    = "segments to move off a decommissioning broker"
-	waitsHeir    = "another live broker to take over the vote"
-	waitsLevel   = "the cluster's level: raise it with `malachi cluster level 2` once all brokers run this version"
+	waitsOneMore   = "one more live broker"
+	waitsTwoMore   = "two more live brokers"
+	waitsVoter     = "a voter that is down"
+	waitsFree      = "segments to move off a decommissioning broker"
+	waitsSuccessor = "another live broker to take over the vote"
+	waitsLevel     = "the cluster's level: raise it with `malachi cluster level 2` once all brokers run this version"
 )
 
-// look classifies a group's members for planning.
-type look struct {
-	Sight
+// planner classifies a group's members for planning.
+type planner struct {
+	Observation
 	Members
-	brokers map[storage.BrokerID]Broker
-	able    []Replica // non-voters that can be promoted, oldest first
-	good    []Replica // voters to keep, oldest first
-	going   []Replica // voters to remove, dead ones first
-	heirs   []Replica // voters to keep that are running
-	barred  bool      // a remaining broker cannot rejoin at this feature level
-	three   bool      // enough brokers remain for Wanted voters
+	brokers        map[storage.BrokerID]Broker
+	promotable     []Replica // non-voters that can be promoted, oldest first
+	keep           []Replica // voters to keep, oldest first
+	remove         []Replica // voters to remove, dead ones first
+	liveKeep       []Replica // voters to keep that are running
+	blockedByLevel bool      // a remaining broker cannot rejoin at this feature level
+	enoughBrokers  bool      // enough brokers remain for Wanted voters
 }
 
 // Plan returns the next membership change of a group, or what it is waiting for. No change loses a live quorum, and a group of three voters keeps tolerating any single failure that it tolerated before.
-func Plan(m Members, s Sight) (Change, string) {
-	l := newLook(m, s)
-	if ch, ok := l.followers(); ok {
+func Plan(m Members, s Observation) (Change, string) {
+	l := newPlanner(m, s)
+	if ch, ok := l.planNonVoters(); ok {
 		return ch, ""
 	}
-	ch, waits := l.voters()
-	if ch.Kind == None && waits == "" && l.barred {
+	ch, waits := l.planVoters()
+	if ch.Kind == None && waits == "" && l.blockedByLevel {
 		waits = waitsLevel
 	}
 	return ch, waits
 }
 
-func newLook(m Members, s Sight) *look {
-	l := &look{Sight: s, Members: m, brokers: map[storage.BrokerID]Broker{}}
+func newPlanner(m Members, s Observation) *planner {
+	l := &planner{Observation: s, Members: m, brokers: map[storage.BrokerID]Broker{}}
 	staying := 0
 	for _, b := range s.Brokers {
 		l.brokers[b.ID] = b
@@ -52,30 +52,30 @@ func newLook(m Members, s Sight) *look {
 			staying++
 		}
 	}
-	l.three = staying >= Wanted
-	for _, r := range l.sorted(m.Followers) {
-		if b, known := l.brokers[r.Broker]; known && !b.Leaving && !l.out(r) && s.Runs(r) {
-			l.able = append(l.able, r)
+	l.enoughBrokers = staying >= Wanted
+	for _, r := range l.sortByAge(m.Followers) {
+		if b, known := l.brokers[r.Broker]; known && !b.Leaving && !l.isRetired(r) && s.IsRunning(r) {
+			l.promotable = append(l.promotable, r)
 		}
 	}
-	for _, r := range l.sorted(m.Voters) {
-		late := s.Late(r.Broker) && !s.Runs(r) && len(l.able) > 0
-		if !l.out(r) && !l.brokers[r.Broker].Leaving && !late {
-			l.good = append(l.good, r)
-			if s.Runs(r) {
-				l.heirs = append(l.heirs, r)
+	for _, r := range l.sortByAge(m.Voters) {
+		late := s.IsOverdue(r.Broker) && !s.IsRunning(r) && len(l.promotable) > 0
+		if !l.isRetired(r) && !l.brokers[r.Broker].Leaving && !late {
+			l.keep = append(l.keep, r)
+			if s.IsRunning(r) {
+				l.liveKeep = append(l.liveKeep, r)
 			}
-		} else if s.Runs(r) {
-			l.going = append(l.going, r)
+		} else if s.IsRunning(r) {
+			l.remove = append(l.remove, r)
 		} else {
-			l.going = slices.Insert(l.going, 0, r)
+			l.remove = slices.Insert(l.remove, 0, r)
 		}
 	}
 	return l
 }
 
-// sorted sorts replicas by broker age.
-func (l *look) sorted(rs []Replica) []Replica {
+// sortByAge sorts replicas by broker age.
+func (l *planner) sortByAge(rs []Replica) []Replica {
 	rs = slices.Clone(rs)
 	slices.SortFunc(rs, func(a, b Replica) int {
 		x, y := l.brokers[a.Broker], l.brokers[b.Broker]
@@ -85,181 +85,181 @@ func (l *look) sorted(rs []Replica) []Replica {
 	return rs
 }
 
-// out reports whether a replica's broker was removed or its number retired.
-func (l *look) out(r Replica) bool {
+// isRetired reports whether a replica's broker was removed or its number retired.
+func (l *planner) isRetired(r Replica) bool {
 	b, known := l.brokers[r.Broker]
-	return known && r.Number < b.Least || !known && l.Removed(r.Broker)
+	return known && r.Number < b.MinNumber || !known && l.Removed(r.Broker)
 }
 
-// followers keeps a replica on every broker that needs the group.
-func (l *look) followers() (Change, bool) {
+// planNonVoters keeps a replica on every broker that needs the group.
+func (l *planner) planNonVoters() (Change, bool) {
 	for _, b := range l.Brokers {
 		if _, there := l.Find(b.ID); there || b.Leaving && b.Free {
 			continue
 		}
 		// Without per-group numbers, an older leader would treat a higher number as retired.
-		if n := l.Number(b.ID, b.Least); n <= MaxNumber && (l.Numbered || n == b.Least) {
+		if n := l.Number(b.ID, b.MinNumber); n <= MaxNumber && (l.Numbered || n == b.MinNumber) {
 			return Change{Follow, Replica{b.ID, n}}, true
 		}
-		l.barred = l.barred || !l.Numbered && !b.Leaving
+		l.blockedByLevel = l.blockedByLevel || !l.Numbered && !b.Leaving
 	}
 	for _, r := range l.Followers {
-		if b := l.brokers[r.Broker]; l.out(r) || b.Leaving && b.Free {
+		if b := l.brokers[r.Broker]; l.isRetired(r) || b.Leaving && b.Free {
 			return Change{Remove, r}, true
 		}
 	}
 	return Change{}, false
 }
 
-// spare returns how many more of these voters may fail. It is negative without a quorum.
-func (l *look) spare(voters []Replica) int {
+// failureTolerance returns how many more of these voters may fail. It is negative without a quorum.
+func (l *planner) failureTolerance(voters []Replica) int {
 	n := -quorum(len(voters))
 	for _, r := range voters {
-		if l.Runs(r) {
+		if l.IsRunning(r) {
 			n++
 		}
 	}
 	return n
 }
 
-func (l *look) with(r Replica) []Replica { return append(slices.Clone(l.Voters), r) }
+func (l *planner) votersWith(r Replica) []Replica { return append(slices.Clone(l.Voters), r) }
 
-func (l *look) without(r Replica) []Replica {
+func (l *planner) votersWithout(r Replica) []Replica {
 	return slices.DeleteFunc(slices.Clone(l.Voters), func(o Replica) bool { return o == r })
 }
 
-// stays reports whether a replica and its broker remain in the cluster.
-func (l *look) stays(r Replica) bool {
+// isStaying reports whether a replica and its broker remain in the cluster.
+func (l *planner) isStaying(r Replica) bool {
 	b, known := l.brokers[r.Broker]
-	return known && !b.Leaving && r.Number >= b.Least
+	return known && !b.Leaving && r.Number >= b.MinNumber
 }
 
-// take removes a voter, transferring leadership first if needed.
-func (l *look) take(r Replica, heirs []Replica) (Change, string) {
+// removeVoter removes a voter, transferring leadership first if needed.
+func (l *planner) removeVoter(r Replica, heirs []Replica) (Change, string) {
 	b, known := l.brokers[r.Broker]
 	switch {
 	case r == l.Leader:
 		return Change{Transfer, heirs[0]}, ""
-	case !l.Numbered && known && !b.Free && l.Runs(r) && !l.stays(r) && r.Number >= b.Least:
+	case !l.Numbered && known && !b.Free && l.IsRunning(r) && !l.isStaying(r) && r.Number >= b.MinNumber:
 		return Change{}, waitsFree // it could not rejoin, and needs the group until its data has moved
-	case !l.Numbered && (l.stays(r) || known && r.Number >= b.Least && b.Fixed && l.Runs(r)):
+	case !l.Numbered && (l.isStaying(r) || known && r.Number >= b.MinNumber && b.Fixed && l.IsRunning(r)):
 		return Change{}, waitsLevel // it would rejoin with a number that older leaders do not know
 	}
 	return Change{Remove, r}, ""
 }
 
-// voters plans promotions and voter removals.
-func (l *look) voters() (Change, string) {
+// planVoters plans promotions and voter removals.
+func (l *planner) planVoters() (Change, string) {
 	// Remove a dead voter before adding its replacement, so that the quorum never depends on the new one.
-	for _, r := range l.going {
-		if !l.Runs(r) && len(l.Voters) > 2 && (len(l.able) > 0 || !l.three) {
-			return l.take(r, l.heirs)
+	for _, r := range l.remove {
+		if !l.IsRunning(r) && len(l.Voters) > 2 && (len(l.promotable) > 0 || !l.enoughBrokers) {
+			return l.removeVoter(r, l.liveKeep)
 		}
 	}
-	if l.three {
-		if ch, waits, done := l.towardsThree(); done {
+	if l.enoughBrokers {
+		if ch, waits, done := l.planThreeVoters(); done {
 			return ch, waits
 		}
 	}
-	return l.towardsOne()
+	return l.planSingleVoter()
 }
 
-// towardsThree moves a group toward three voters. It reports not done if there are two and no third, so the group should shrink to one.
-func (l *look) towardsThree() (ch Change, waits string, done bool) {
+// planThreeVoters moves a group toward three voters. It reports not done if there are two and no third, so the group should shrink to one.
+func (l *planner) planThreeVoters() (ch Change, waits string, done bool) {
 	bears := 1 // additional failures to tolerate after each step
-	if !l.three {
+	if !l.enoughBrokers {
 		bears = 0
 	}
-	enough := len(l.good) >= Wanted || !l.three
-	if enough && len(l.heirs) > 0 {
-		for _, r := range l.going { // remove a live voter only after adding its replacement
-			if l.spare(l.without(r)) >= bears {
-				ch, waits = l.take(r, l.heirs)
+	enough := len(l.keep) >= Wanted || !l.enoughBrokers
+	if enough && len(l.liveKeep) > 0 {
+		for _, r := range l.remove { // remove a live voter only after adding its replacement
+			if l.failureTolerance(l.votersWithout(r)) >= bears {
+				ch, waits = l.removeVoter(r, l.liveKeep)
 				return ch, waits, true
 			}
 		}
 	}
-	next, can := l.next()
+	next, can := l.pickPromotion()
 	switch {
-	case enough && len(l.going) > 0:
+	case enough && len(l.remove) > 0:
 		return ch, waitsVoter, true
 	case enough:
 		return ch, "", true
-	case len(l.Voters) == 1 && len(l.able) < 2: // do not get stuck at two voters
-		if len(l.able) == 0 {
+	case len(l.Voters) == 1 && len(l.promotable) < 2: // do not get stuck at two voters
+		if len(l.promotable) == 0 {
 			return ch, waitsTwoMore, true
 		}
 		return ch, waitsOneMore, true
-	case can && (len(l.Voters) == 1 || l.spare(l.with(next)) >= bears):
+	case can && (len(l.Voters) == 1 || l.failureTolerance(l.votersWith(next)) >= bears):
 		return Change{Promote, next}, "", true
 	case len(l.Voters) != 2:
 		if can {
 			return ch, waitsVoter, true
 		}
 		return ch, waitsOneMore, true
-	case l.AwaitThird && len(l.going) == 0:
+	case l.AwaitThird && len(l.remove) == 0:
 		return ch, waitsOneMore, true
 	}
 	return ch, "", false
 }
 
-// next picks the next non-voter to promote.
-func (l *look) next() (Replica, bool) {
-	if len(l.able) == 0 {
+// pickPromotion picks the next non-voter to promote.
+func (l *planner) pickPromotion() (Replica, bool) {
+	if len(l.promotable) == 0 {
 		return Replica{}, false
 	}
 	if l.Choose != nil {
 		var all []Candidate
-		for _, r := range l.good {
+		for _, r := range l.keep {
 			all = append(all, Candidate{ID: r.Broker, Attributes: l.brokers[r.Broker].Attributes, Voter: true})
 		}
-		for _, r := range l.able {
+		for _, r := range l.promotable {
 			all = append(all, Candidate{ID: r.Broker, Attributes: l.brokers[r.Broker].Attributes})
 		}
 		chosen := l.Choose(all, Wanted)
-		if i := slices.IndexFunc(l.able, func(r Replica) bool { return slices.Contains(chosen, r.Broker) }); i >= 0 {
-			return l.able[i], true
+		if i := slices.IndexFunc(l.promotable, func(r Replica) bool { return slices.Contains(chosen, r.Broker) }); i >= 0 {
+			return l.promotable[i], true
 		}
 	}
-	return l.able[0], true
+	return l.promotable[0], true
 }
 
-// towardsOne makes the oldest live broker the only voter. All groups pick the same one, so any other broker can fail.
-func (l *look) towardsOne() (Change, string) {
-	if len(l.able) > 0 {
-		first := l.able[0]
-		older := len(l.Voters) == 1 && l.sorted([]Replica{first, l.Voters[0]})[0] == first
-		if (len(l.good) == 0 || older) && (len(l.Voters) == 1 || l.spare(l.with(first)) >= 1) {
-			if !l.Numbered && len(l.Voters) == 1 && len(l.good) > 0 {
+// planSingleVoter makes the oldest live broker the only voter. All groups pick the same one, so any other broker can fail.
+func (l *planner) planSingleVoter() (Change, string) {
+	if len(l.promotable) > 0 {
+		first := l.promotable[0]
+		older := len(l.Voters) == 1 && l.sortByAge([]Replica{first, l.Voters[0]})[0] == first
+		if (len(l.keep) == 0 || older) && (len(l.Voters) == 1 || l.failureTolerance(l.votersWith(first)) >= 1) {
+			if !l.Numbered && len(l.Voters) == 1 && len(l.keep) > 0 {
 				return Change{}, "" // it could not be demoted later
 			}
 			return Change{Promote, first}, ""
 		}
 	}
 	// A decommissioning broker votes until it can be replaced.
-	keepers := l.heirs
+	keepers := l.liveKeep
 	if len(keepers) == 0 {
-		keepers = slices.DeleteFunc(l.sorted(l.Voters), func(r Replica) bool { return !l.Runs(r) })
+		keepers = slices.DeleteFunc(l.sortByAge(l.Voters), func(r Replica) bool { return !l.IsRunning(r) })
 	}
 	if len(keepers) == 0 {
 		return Change{}, waitsVoter // the leader is running but has not probed itself yet
 	}
 	keeper := keepers[0]
-	rest := l.without(keeper)
-	if !l.Numbered && slices.ContainsFunc(rest, l.stays) {
+	rest := l.votersWithout(keeper)
+	if !l.Numbered && slices.ContainsFunc(rest, l.isStaying) {
 		return Change{}, waitsLevel // wait until both extra voters can be removed
 	}
 	slices.SortStableFunc(rest, func(a, b Replica) int { // the dead ones first
-		return map[bool]int{true: 1}[l.Runs(a)] - map[bool]int{true: 1}[l.Runs(b)]
+		return map[bool]int{true: 1}[l.IsRunning(a)] - map[bool]int{true: 1}[l.IsRunning(b)]
 	})
 	if len(rest) > 0 {
-		if l.spare(l.without(rest[0])) >= 0 {
-			return l.take(rest[0], []Replica{keeper})
+		if l.failureTolerance(l.votersWithout(rest[0])) >= 0 {
+			return l.removeVoter(rest[0], []Replica{keeper})
 		}
 		return Change{}, fmt.Sprintf("%s: broker %s", waitsVoter, rest[0].Broker)
 	}
-	if len(l.going) > 0 {
-		return Change{}, waitsHeir
+	if len(l.remove) > 0 {
+		return Change{}, waitsSuccessor
 	}
 	return Change{}, ""
 }

@@ -35,8 +35,8 @@ func TestBelowTheLevelOfNumbers(t *testing.T) {
 		"one that is back waits": {m: Members{Voters: three.Voters, Out: map[uint64]struct{}{uint64(d): {}}}, others: []storage.BrokerID{d}, waits: waitsLevel},
 		"a late one stays":       {m: with(Replica{d, 0}), dead: c, others: []storage.BrokerID{d}, waits: waitsLevel},
 	} {
-		s := Sight{Leader: Replica{a, 0}, Removed: func(storage.BrokerID) bool { return false }, Runs: func(r Replica) bool { return r.Broker != tc.dead },
-			Late: func(id storage.BrokerID) bool { return id == tc.dead }}
+		s := Observation{Leader: Replica{a, 0}, Removed: func(storage.BrokerID) bool { return false }, IsRunning: func(r Replica) bool { return r.Broker != tc.dead },
+			IsOverdue: func(id storage.BrokerID) bool { return id == tc.dead }}
 		for _, id := range append([]storage.BrokerID{a, b, c}, tc.others...) {
 			s.Brokers = append(s.Brokers, Broker{ID: id, Leaving: id == tc.leaving, Free: id == tc.leaving && !tc.busy, Fixed: tc.fixed && id == tc.leaving})
 		}
@@ -61,9 +61,9 @@ func TestTwoVotersWaitForAThird(t *testing.T) {
 		{0, true, Change{Promote, Replica{c, 0}}},
 		{c, false, Change{Remove, Replica{b, 0}}},
 	} {
-		got, _ := Plan(m, Sight{
+		got, _ := Plan(m, Observation{
 			Leader: Replica{a, 0}, Brokers: []Broker{{ID: a}, {ID: b}, {ID: c}}, Numbered: true, AwaitThird: tc.await,
-			Removed: never, Late: never, Runs: func(r Replica) bool { return r.Broker != tc.silent },
+			Removed: never, IsOverdue: never, IsRunning: func(r Replica) bool { return r.Broker != tc.silent },
 		})
 		if got != tc.want {
 			t.Errorf("%+v: got %v", tc, got)

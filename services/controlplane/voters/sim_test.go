@@ -176,7 +176,7 @@ func (w *simWorld) commit(g *simGroup) {
 	g.applied[*g.leader] = g.committed
 }
 
-func (w *simWorld) sight(g *simGroup) Sight {
+func (w *simWorld) sight(g *simGroup) Observation {
 	leader := w.broker(g.leader.Broker)
 	v := leader.view
 	brokers := slices.Clone(v.brokers)
@@ -187,11 +187,11 @@ func (w *simWorld) sight(g *simGroup) Sight {
 			brokers[i].Free = MayRemove(b.ID, w.members()[1:])
 		}
 	}
-	return Sight{
+	return Observation{
 		Leader: *g.leader, Brokers: brokers, Numbered: true,
-		Removed: func(b storage.BrokerID) bool { _, there := v.find(b); return !there && b <= v.newest },
-		Runs:    func(r Replica) bool { return w.asked(g, r) },
-		Late:    func(b storage.BrokerID) bool { return b != leader.id && (leader.deaf || w.broker(b).late) },
+		Removed:   func(b storage.BrokerID) bool { _, there := v.find(b); return !there && b <= v.newest },
+		IsRunning: func(r Replica) bool { return w.asked(g, r) },
+		IsOverdue: func(b storage.BrokerID) bool { return b != leader.id && (leader.deaf || w.broker(b).late) },
 	}
 }
 

@@ -74,8 +74,8 @@ type Broker struct {
 	Leaving, Free bool
 	// Expected means that it was admitted but has never started. It gets a non-voting replica and is not counted.
 	Expected bool
-	// Least is its lowest valid replica number.
-	Least uint32
+	// MinNumber is its lowest valid replica number.
+	MinNumber uint32
 	// Fixed means that it runs a version that exits when one of its replicas is removed.
 	Fixed bool
 	// Attributes are passed to Observation.Choose.
@@ -90,16 +90,16 @@ type Candidate struct {
 	Voter bool
 }
 
-// Sight is the leader's view of its group, and the input of Plan.
-type Sight struct {
+// Observation is the leader's view of its group, and the input of Plan.
+type Observation struct {
 	Leader Replica
 	// Brokers may be stale. A broker that is neither here nor in Removed is newer and is left alone.
 	Brokers []Broker
 	Removed func(storage.BrokerID) bool
-	// Runs reports whether a replica responded to this round's probe with the expected identity and was caught up.
-	Runs func(Replica) bool
-	// Late reports whether a broker has been offline long enough to be replaced as a voter.
-	Late func(storage.BrokerID) bool
+	// IsRunning reports whether a replica responded to this round's probe with the expected identity and was caught up.
+	IsRunning func(Replica) bool
+	// IsOverdue reports whether a broker has been offline long enough to be replaced as a voter.
+	IsOverdue func(storage.BrokerID) bool
 	// AwaitThird is set for a while after the members changed. Two voters then wait
 	// for a third, so that one late answer does not leave the group on one disk.
 	AwaitThird bool

@@ -184,7 +184,7 @@ func (m *merger) mergeVnode(v *metadata.View) (*metadata.View, error) {
 func (m *merger) listMissedTopics(v *metadata.View) (out []*backup) {
 	for uid, found := range m.topics {
 		whole := metadata.Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, OfTopic: true}
-		deleted, _ := v.Condemned(whole)
+		deleted, _ := v.ObsoleteReason(whole)
 		own, t := v.TopicByUID(uid), found.manifest
 		missed := deleted == "" && (own == nil || own.State == metadata.TopicImporting)
 		if missed && t != nil && t.State == manifest.TopicActive && v.Owns(t.Name) {

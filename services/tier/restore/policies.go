@@ -161,7 +161,7 @@ func withPolicies(st *root.State, all []manifest.Policy) *root.State {
 	for i, p := range all {
 		if u, taken, err := policyUpdateFor(st, p); err == nil && !taken {
 			n := metadata.Nonce{1, byte(i >> 8), byte(i)}
-			st, _ = st.Try(&root.UpdatePolicy{Name: u.Name, Create: u.Create, Nonce: n, ExpectVersion: st.PolicyVersion, Change: u.Settings})
+			st, _ = st.DryRun(&root.UpdatePolicy{Name: u.Name, Create: u.Create, Nonce: n, ExpectVersion: st.PolicyVersion, Change: u.Settings})
 		}
 	}
 	return st

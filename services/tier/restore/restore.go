@@ -367,7 +367,7 @@ func (s *Service) checkRestorable(ctx context.Context, name string, uid storage.
 			return err
 		}
 	}
-	if why, _ := s.topics.Condemned(metadata.Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, OfTopic: true}); why != "" {
+	if why, _ := s.topics.ObsoleteReason(metadata.Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, OfTopic: true}); why != "" {
 		return fmt.Errorf("restore topic %s: it was deleted in this cluster and can only be restored as a new topic: add --topic %[1]s --as %[1]s, or a new name: %[2]w", name, storage.ErrConflict)
 	}
 	return nil

@@ -147,7 +147,7 @@ const limitWarningInterval = time.Hour
 
 // warnIfNearSegmentLimit reports, and periodically warns, if a topic has reached 80% of the segment limit, at which it rejects writes.
 func (s *Service) warnIfNearSegmentLimit(t *metadata.Topic) bool {
-	most := metadata.MostSegments(s.topics.CachedState().Level)
+	most := metadata.MaxSegmentsAt(s.topics.CachedState().Level)
 	if t.Segments() < most/5*4 {
 		delete(s.lastLimitWarning, t.UID)
 		return false

@@ -57,7 +57,7 @@ func (s *Service) RemoveDeleted(ctx context.Context, t *metadata.Topic, start fu
 
 // deleteObject deletes a segment's object if the metadata marks it for deletion.
 func (s *Service) deleteObject(ctx context.Context, seg *metadata.Segment) error {
-	if why, _ := s.topics.Condemned(metadata.Name{Segment: seg.ID, Attempt: seg.Object.Attempt}); why == "" {
+	if why, _ := s.topics.ObsoleteReason(metadata.Name{Segment: seg.ID, Attempt: seg.Object.Attempt}); why == "" {
 		return fmt.Errorf("object of segment %s is not marked for deletion: %w", seg.ID, storage.ErrConflict)
 	}
 	b, err := s.buckets.ForSegment(ctx, seg)

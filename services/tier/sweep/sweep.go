@@ -185,7 +185,7 @@ func (s *Service) classifyTopic(uid storage.TopicUID) verdict {
 }
 
 func (s *Service) deletionVerdict(n metadata.Name) (v verdict) {
-	why, since := s.topics.Condemned(n)
+	why, since := s.topics.ObsoleteReason(n)
 	if why == "" {
 		return v
 	}
@@ -231,7 +231,7 @@ func (s *Service) sweepLocal(ctx context.Context) {
 		return
 	}
 	for _, id := range here {
-		why, _ := s.topics.Condemned(metadata.Name{Segment: id})
+		why, _ := s.topics.ObsoleteReason(metadata.Name{Segment: id})
 		if why == "" || s.isTopicDeleting(id) {
 			continue
 		}

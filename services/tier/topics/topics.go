@@ -23,8 +23,8 @@ type ControlPlane interface {
 	CachedTopics(vnode uint32) []*metadata.Topic
 	CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool)
 	CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error)
-	// Condemned returns why and since when a name is permanently obsolete, or "" if that is not known.
-	Condemned(metadata.Name) (why string, since storage.Time)
+	// ObsoleteReason returns why and since when a name is permanently obsolete, or "" if that is not known.
+	ObsoleteReason(metadata.Name) (why string, since storage.Time)
 	CachedState() *root.State
 	Watch() *watch.Watcher
 }

@@ -40,8 +40,8 @@ const (
 // sumBytes is the length of the checksum at the start of statusFile and hostIDFile.
 const sumBytes = 8
 
-// InspectFolder reports whether the directory is unused, without writing to it. It returns storage.ErrNewerFormat for an unsupported feature level, and storage.ErrDataDirRefused if another broker or cluster owns it.
-func InspectFolder(dir string, id Identity, understood storage.Level) (fresh bool, err error) {
+// InspectDir reports whether the directory is unused, without writing to it. It returns storage.ErrNewerFormat for an unsupported feature level, and storage.ErrDataDirRefused if another broker or cluster owns it.
+func InspectDir(dir string, id Identity, understood storage.Level) (fresh bool, err error) {
 	level, err := readLevel(dir)
 	if err != nil {
 		return false, err
@@ -68,8 +68,8 @@ func (id Identity) line() string {
 	return fmt.Sprintf("cluster %s broker %s\n", id.Cluster, id.Broker)
 }
 
-// LockFolder creates the directory if needed and locks it. Dragonboat's own lock is taken too late and does not exclude the same process. It returns storage.ErrDataDirRefused if the directory is in use.
-func LockFolder(dir string) (io.Closer, error) {
+// LockDir creates the directory if needed and locks it. Dragonboat's own lock is taken too late and does not exclude the same process. It returns storage.ErrDataDirRefused if the directory is in use.
+func LockDir(dir string) (io.Closer, error) {
 	if err := os.MkdirAll(dir, 0o750); err != nil {
 		return nil, fmt.Errorf("create the Raft directory: %w", err)
 	}
@@ -87,8 +87,8 @@ func LockFolder(dir string) (io.Closer, error) {
 	return f, nil
 }
 
-// claimFolder durably records the directory's owner and syncs its parent.
-func claimFolder(dir string, id Identity) error {
+// claimDir durably records the directory's owner and syncs its parent.
+func claimDir(dir string, id Identity) error {
 	if err := syncDir(filepath.Dir(filepath.Clean(dir))); err != nil {
 		return fmt.Errorf("claim the Raft directory: %w", err)
 	}
@@ -219,7 +219,7 @@ func adoptHostname(dir string, id Identity) error {
 			return fmt.Errorf("adopt the Raft directory: %w", err)
 		}
 		switch {
-		case slices.ContainsFunc(inside, func(i fs.DirEntry) bool { return i.IsDir() && i.Name() == id.libraryFolder() }):
+		case slices.ContainsFunc(inside, func(i fs.DirEntry) bool { return i.IsDir() && i.Name() == id.deploymentDir() }):
 			old = append(old, e.Name())
 		case e.Name() == hostname:
 			taken = len(inside) > 0
@@ -258,8 +258,8 @@ func removeTruncatedHostID(dir string) error {
 // deployment returns the cluster's dragonboat deployment ID.
 func (id Identity) deployment() uint64 { return max(1, binary.LittleEndian.Uint64(id.Cluster[:8])) }
 
-// libraryFolder returns the name of dragonboat's directory for the cluster.
-func (id Identity) libraryFolder() string { return fmt.Sprintf("%020d", id.deployment()) }
+// deploymentDir returns the name of dragonboat's directory for the cluster.
+func (id Identity) deploymentDir() string { return fmt.Sprintf("%020d", id.deployment()) }
 
 // dropHostname removes the hostname from the status file, which holds eight bytes of an MD5 sum and a protobuf message.
 func dropHostname(path string) error {
