@@ -572,7 +572,7 @@ func TestFetchStopsAtRequestedEnd(t *testing.T) {
 		if err != nil || len(page.GetRecords())+4*len(page.GetBatches()) != 4 {
 			t.Fatalf("%s: %v, %v", encoding, page, err)
 		}
-		f.broken = storage.ErrStaleRoute // nobody needs to be asked
+		f.broken = storage.ErrStaleRoute // no read is needed
 		page, err = s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: page.GetCursor(), End: end.GetCursor(), WantAtTail: true, WaitMs: 60_000})
 		if err != nil || !page.GetAtTail() || len(page.GetRecords()) != 0 {
 			t.Errorf("%s, at the end: %v, %v", encoding, page, err)

@@ -209,7 +209,7 @@ func TestMembersFindEachOther(t *testing.T) {
 	if got := a.Skewed(time.Minute); len(got) > 0 {
 		t.Fatalf("clocks of one machine: %v", got)
 	}
-	// What one tells of itself changes, and reaches the others.
+	// A metadata update reaches the peers.
 	if err := b.Update(Meta{Raft: "elsewhere:1", Attributes: map[string]string{"zone": "z"}, Load: 700}); err != nil {
 		t.Fatal(err)
 	}
@@ -299,7 +299,7 @@ func TestTwoProcessesOfOneBroker(t *testing.T) {
 		t.Fatalf("the lower boot counts: %+v", m)
 	}
 	fresh.sees(1, 2)
-	// A clone has the same boot; both are told.
+	// A clone has the same boot. Both processes log it.
 	clone := open(t, start{id: 1, seeds: []string{a.Gossip()}})
 	for _, m := range []*member{a, clone} {
 		m.until("the clone is told", func() bool { return m.logs.count("broker=0000000000000001") > 0 && m.logs.count(line) > 0 })
@@ -320,7 +320,7 @@ func TestAnotherClusterIsRefused(t *testing.T) {
 			t.Fatal("the two clusters are one")
 		}
 	}
-	// It tries again and again. It is told once, and nobody is disturbed.
+	// Repeated attempts are logged once and do not affect the members.
 	other.until("it has tried again", func() bool { return other.logs.count("belongs to cluster") > 4 })
 	for _, m := range []*member{a, b} {
 		m.sees(1, 2)
@@ -618,7 +618,7 @@ func TestSkewIsJudgedByMajority(t *testing.T) {
 	}
 }
 
-// FuzzMeta feeds what other nodes might tell.
+// FuzzMeta fuzzes the metadata of other nodes.
 func FuzzMeta(f *testing.F) {
 	b, err := proto.Marshal(&intrav1.MemberMeta{ClusterId: make([]byte, 16), Broker: 1, Attributes: map[string]string{"a": "b"}})
 	if err != nil {

@@ -21,7 +21,7 @@ type others struct {
 	lost   map[storage.BrokerID]time.Time     // since when gossip misses them
 	answer map[storage.BrokerID]time.Duration // after which they answer; none: they refuse
 	asked  map[storage.BrokerID]int
-	now    int // questions under way
+	now    int // probes in flight
 	most   int
 	logs   logs
 }

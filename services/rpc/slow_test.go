@@ -21,7 +21,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// pipes is a listener whose connections hold nothing: what nobody reads stands still.
+// pipes is a listener with unbuffered connections, so unread writes block.
 type pipes struct {
 	come chan net.Conn
 	done chan struct{}

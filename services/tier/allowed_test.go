@@ -19,7 +19,7 @@ import (
 
 var errNotAllowed = errors.New("not one that callers may name")
 
-// allowing is a restore by somebody who may name only these buckets.
+// allowing returns restore options that allow only these buckets.
 func allowing(urls ...string) restore.Options {
 	return restore.Options{Allow: func(url string) error {
 		for _, u := range urls {

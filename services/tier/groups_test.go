@@ -110,7 +110,7 @@ func TestRestoreRecoversConsumerGroups(t *testing.T) {
 			}
 			uid, v := r.Plan.State.UID, n.view()
 			old := storage.RangeID{Topic: uid}
-			for name, o := range map[string]storage.Offset{"behind": 2, "beyond": end + 1} { // where its reader is told, once
+			for name, o := range map[string]storage.Offset{"behind": 2, "beyond": end + 1} { // where the consumer gets one gap
 				g := v.Group(metadata.GroupID{Topic: uid, Name: name})
 				if g == nil || len(g.Positions) != 1 || g.Positions[0].Range != old || g.Positions[0].Offset != o || g.Committed != 77 {
 					t.Errorf("group %s of %s stands at %+v", name, r.Name, g)

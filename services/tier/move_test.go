@@ -78,7 +78,7 @@ func TestMovedBucketIsReadAndWritten(t *testing.T) {
 		if got, err := s.MoveBucket(t.Context(), move); err != nil || !got.Done {
 			t.Fatalf("%+v, %v", got, err)
 		}
-		pass(time.Second) // a look for claims may have been under way
+		pass(time.Second) // a claim renewal may be in flight
 		before := writes(w.others["mem:/"])
 		if _, err := s.MoveBucket(t.Context(), Move{From: "mem:/unknown", To: "mem:/new"}); !errors.Is(err, storage.ErrInvalid) {
 			t.Errorf("a bucket of which nothing is on record has moved: %v", err)

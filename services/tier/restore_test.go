@@ -135,7 +135,7 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, o := range page.Objects { // the source is gone for good
+		for _, o := range page.Objects { // delete the source
 			if err := errors.Join(w.store.Delete(t.Context(), []string{o.Key})...); err != nil {
 				t.Fatal(err)
 			}
@@ -191,7 +191,7 @@ func TestRestoreOfADamagedBucket(t *testing.T) {
 		if back.Segment(bad.ID).Object.Origin == nil || back.Segment(good.ID).Object.Origin != nil {
 			t.Errorf("%+v, %+v", back.Segment(bad.ID).Object, back.Segment(good.ID).Object)
 		}
-		// Of what is restored once more from there, everybody is told that it once ended here.
+		// A second restore must preserve where the first one ended the range.
 		m := manifests.FromTopic(n.cluster, back)
 		if !m.Ranges[0].Restored || m.Ranges[1].Restored {
 			t.Errorf("%+v", m.Ranges)
@@ -286,7 +286,7 @@ func TestRestoreRestartsRetention(t *testing.T) {
 				t.Fatalf("restore %d: records are gone within their retention", i+1)
 			}
 			if i == 1 {
-				back := n.record(topic.UID) // the clock was a year ahead, and nobody saw it
+				back := n.record(topic.UID) // the clock was a year ahead, undetected
 				n.must(&metadata.CorrectTimes{TopicName: back.Name, Topic: back.UID, Until: back.RestoreTime, By: storage.Time(365 * 24 * time.Hour),
 					ExpectVersion: back.MetaVersion})
 				pass(2 * time.Hour)

@@ -78,7 +78,7 @@ func TestManifestWritesAreRateLimited(t *testing.T) {
 			w.seal(topic, 0, 1, brokerA)
 			for range 10 {
 				pass(time.Second)
-				w.do(func() { w.root.PolicyVersion++ }) // nobody wakes the watchers of this test
+				w.do(func() { w.root.PolicyVersion++ }) // this test has no watch notifications
 			}
 		}
 		if first := w.record(topic.UID).Ranges()[0].Closed[0].ID.Seq; first == 0 {

@@ -120,7 +120,7 @@ func TestEvictionRequiresRecordedObject(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		w.policy.LocalAge = tiering.Max(time.Duration(0))
 		topic := w.topic("orders", 1)
-		w.store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put}) // for ever
+		w.store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put}) // permanently
 		old, newest := w.seal(topic, 0, 2, brokerA, brokerB), w.seal(topic, 0, 2, brokerA, brokerB)
 		w.startAll()
 		pass(2 * time.Hour)
@@ -285,7 +285,7 @@ func TestCorruptObjectIsReuploaded(t *testing.T) {
 			_, err := w.brokers[b].service.Buckets.Read(t.Context(), now, 0, now.End, 1<<20, nil)
 			return err
 		}
-		for _, b := range []storage.BrokerID{brokerC, brokerB} { // has none, has a rotten one
+		for _, b := range []storage.BrokerID{brokerC, brokerB} { // no replica, and a corrupt one
 			if err := read(b); !errors.Is(err, storage.ErrCorrupt) || w.record(topic.UID).Segment(seg.ID).Object == nil {
 				t.Fatalf("broker %s: %v", b, err)
 			}

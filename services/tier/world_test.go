@@ -65,7 +65,7 @@ type world struct {
 	lose    func(metadata.Command) bool // the answer to such a command is lost
 	made    map[storage.SegmentID]segmenttest.Sealed
 	clock   string        // what all brokers say of their clocks
-	ahead   time.Duration // of the clock that tells when segments are sealed
+	ahead   time.Duration // offset of the clock for seal times
 	asked   []storage.SegmentID
 	root    root.State
 	plane   controlplane.ControlPlane // gives watchers that nothing wakes
@@ -85,9 +85,9 @@ type broker struct {
 	room uint64
 	// first are the times of the first records in open segments.
 	first map[storage.SegmentID]storage.Time
-	// own is another store under the same URL, such as a folder of its own.
+	// own is a different store under the same URL, such as an unshared directory.
 	own       *memstore.Store
-	unmounted bool // its folder is no bucket yet
+	unmounted bool // its directory is not a bucket yet
 
 	service *Service
 	stop    context.CancelFunc

@@ -261,7 +261,7 @@ func TestOnlyBrokersAreServed(t *testing.T) {
 			t.Errorf("with the certificate %s it is served as %q", name, who)
 		}
 	}
-	// The listener for anyone serves whoever trusts it.
+	// The public listener needs no client certificate.
 	f := issue(t, ours, want{name: "api"})
 	f.CA = ""
 	api := mustOpen(t, f, Deps{})

@@ -108,7 +108,7 @@ func TestMarkerUpdateIsAtomicOnPowerLoss(t *testing.T) {
 	t.Logf("%d states", states)
 }
 
-// snapshot is every file of a folder but the lock.
+// snapshot returns all files of the directory except the lock.
 func snapshot(t *testing.T, fs vfs.FS) string {
 	t.Helper()
 	entries, err := fs.List(".")

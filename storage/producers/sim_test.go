@@ -239,14 +239,14 @@ func (w *world) find(at Location) (*simSegment, int) {
 	return nil, 0
 }
 
-// ack tells the producer, unless the answer is lost.
+// ack acknowledges a batch, unless the response is lost.
 func (w *world) ack(m message) {
 	if w.IntN(4) == 0 {
 		return
 	}
 	p := w.producers[m.h.Producer[0]-1]
 	if p.epoch != m.h.Epoch || p.seq != m.h.Sequence {
-		return // nobody waits for it any more
+		return // the producer is no longer waiting
 	}
 	for _, k := range m.keys {
 		w.acked[name(p.id, p.epoch, p.seq, k)] = true
@@ -263,7 +263,7 @@ func (w *world) commit(r *simRange) {
 	r.waiting = nil
 }
 
-// closeAt closes the open segment at an end that a pass may find: what is committed lies below it, and something of the rest may.
+// closeAt seals the open segment at an end that includes all committed records, and possibly more.
 func (w *world) closeAt(r *simRange) {
 	seg := r.open
 	end := seg.committed + w.IntN(len(seg.entries)-seg.committed+1)

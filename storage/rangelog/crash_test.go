@@ -75,7 +75,7 @@ type script struct {
 	w  *world
 	// direct: the journal's files take direct writes.
 	direct bool
-	// forgiving: errors are expected (fault tests); the script goes on.
+	// forgiving makes the script continue after errors, for fault tests.
 	forgiving bool
 	errs      []error
 }
@@ -330,7 +330,7 @@ var (
 	segA2, segA3     = testID(0, 1), testID(0, 2)
 )
 
-// part1 is a first life: opens, appends of several sizes, checkpoints under load, fence, recovery by a pass, cut, seals, drops, a roll.
+// part1 runs before the first restart: opens, appends, checkpoints under load, a fence, recovered appends, a truncation, seals, drops and a roll.
 func (c *script) part1() {
 	c.create(segA, 0)
 	c.write()

@@ -103,7 +103,7 @@ func (c *script) powerCutsInStart(seed uint64, cuts bool) (err error) {
 	return errors.Join(err, start)
 }
 
-// failedStore checks what a store does after its failure: no append, no vote, no seal, no open; reads go on.
+// failedStore checks that a failed store rejects appends, fences, seals and opens, but serves reads.
 func (c *script) failedStore() {
 	c.t.Helper()
 	for id, r := range c.s.replicas {
@@ -183,7 +183,7 @@ func TestFullDisk(t *testing.T) {
 		}
 		c.fence(segC, testHeader(t, segC, 0))
 		c.fence(segB, nil)
-		c.extend(segB, 1, 100) // a pass may extend
+		c.extend(segB, 1, 100) // the seal protocol may still append
 		c.flush()
 		c.seal(segB, 0)
 		c.drop(segC)

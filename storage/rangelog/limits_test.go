@@ -58,7 +58,7 @@ func starved(t *testing.T, n int) (fired bool) {
 			s, err = openWith(fs, cfg)
 			return err
 		})
-		// Groups are written and applied in turn with what waits for them: nobody waits for a lock that is held over a pause.
+		// Alternate writing and applying with the waiting calls, so that none blocks on a lock held during a backoff.
 		waiting := func(what string, do func(ctx context.Context) error) {
 			t.Helper()
 			again(what, func() error {

@@ -12,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
-// offlineFolder is a folder with a sealed segment (A), a live one with a checkpoint and more in the journal (B), and one opened since (C).
+// offlineFolder builds a directory with a sealed segment (A), a checkpointed live one with more data in the journal (B), and one opened later (C).
 func offlineFolder(c *script) {
 	c.create(segA, 0)
 	c.create(segB, 0)
@@ -82,7 +82,7 @@ func TestVerifySeesEveryByte(t *testing.T) {
 				}
 			}
 		}
-		// A file that is gone, one under another's name, and one that nobody knows.
+		// A missing file, a misnamed file and an unknown file.
 		for what, change := range map[string]func(vfs.FS) error{
 			"missing": func(m vfs.FS) error { return m.Remove(layout.FileName(segB)) },
 			"renamed": func(m vfs.FS) error { return m.Rename(layout.FileName(segA), layout.FileName(testID(0, 9))) },

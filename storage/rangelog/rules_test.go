@@ -157,7 +157,7 @@ func TestOnlyVerifiedBytesAreCounted(t *testing.T) {
 	})
 }
 
-// rot flips a byte of a file, behind the back of the file system.
+// rot flips a byte of a file to simulate corruption.
 func rot(t testing.TB, m *memfs.FS, name string, at int64) {
 	t.Helper()
 	f, err := m.OpenWrite(name)

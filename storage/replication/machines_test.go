@@ -96,7 +96,7 @@ func TestConfirmDoesNotAllocate(t *testing.T) {
 func TestSlowFollowerIsBounded(t *testing.T) {
 	f := NewFollower(100, Limits{Live: 1000, Calls: 2})
 	end := storage.End(100)
-	held := func() (n int64) { // bytes that Keep makes the primary hold: 10 per offset
+	held := func() (n int64) { // bytes that RetainFrom makes the primary hold: 10 per offset
 		if from, ok := f.RetainFrom(); ok {
 			n = int64(end.Next()-from) * 10
 		}

@@ -294,7 +294,7 @@ func (s *script) doPass(what string, a args) (string, error) {
 		if a.has("patient") {
 			s.pass.WaitForMore()
 		}
-		if i := slices.Index(a, "gone"); i >= 0 { // gone 2 3: given up; the base is 5
+		if i := slices.Index(a, "gone"); i >= 0 { // "gone 2 3" declares those replicas lost; the base is 5
 			var gone []storage.BrokerID
 			for k := range a[i+1:] {
 				gone = append(gone, a.broker(i+1+k))

@@ -106,7 +106,7 @@ func (s *script) doCluster(what string, a args) (string, error) {
 	return w.describe(w.trace[seen:]), nil
 }
 
-// run lets everything that is under way come to rest.
+// run runs until nothing is in flight.
 func (w *world) run() {
 	for range 5 {
 		for _, b := range w.brokers {
@@ -134,7 +134,7 @@ func (w *world) ship() {
 	}
 }
 
-// describe tells what happened, and how the newest segment stands.
+// describe reports the events and the state of the latest segment.
 func (w *world) describe(trace []string) string {
 	var out []string
 	for _, l := range trace {

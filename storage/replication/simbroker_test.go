@@ -107,7 +107,7 @@ func (b *simBroker) queue(e simEntry) bool {
 	return true
 }
 
-// journal writes the next group, or lets the barrier of the one under way return.
+// journal writes the next commit group, or completes the barrier in progress.
 func (b *simBroker) journal() bool {
 	w := b.w
 	switch {
@@ -417,7 +417,7 @@ func (b *simBroker) register() {
 	}
 	*reg = registration{b.boot, max(reg.group, b.disk.proof)}
 	b.registered, b.disk.registered = true, true
-	for seg, c := range b.copies { // with the rule off, a primary goes on after its restart
+	for seg, c := range b.copies { // with the rule off, a primary resumes after a restart
 		if c == nil || c.m.state != StateOpen || w.segs[seg].primary() != b.index {
 			continue
 		}
@@ -496,7 +496,7 @@ func (b *simBroker) open(seg int, base storage.End, done func(failed bool)) *sim
 	return c
 }
 
-// extend queues one batch, from the primary or a pass.
+// extend queues one batch from the primary or the seal protocol.
 func (b *simBroker) extend(from Origin, seg int, x simBatch) error {
 	c := b.copies[seg]
 	if b.failed {

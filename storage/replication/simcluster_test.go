@@ -188,7 +188,7 @@ func (s *session) ship(i int) bool {
 	return true
 }
 
-// simPass is a pass as a coordinator runs it.
+// simPass is a coordinator's run of the seal protocol.
 type simPass struct {
 	*Sealer
 	m       *simSegment
@@ -223,7 +223,7 @@ func (w *world) beginPass(m *simSegment, why Reason) {
 	w.carry(p, p.Begin())
 }
 
-// carry sends a pass's orders and feeds the answers back.
+// carry performs a Sealer's actions and reports their results.
 func (w *world) carry(p *simPass, orders []Order) {
 	for _, o := range orders {
 		switch o.Kind {
@@ -236,7 +236,7 @@ func (w *world) carry(p *simPass, orders []Order) {
 			p.blocked = true
 			w.note("blocked", p.m.seq, o.Blocked)
 		case OrderMore:
-			w.branch("fewer than q answer") // a retry goes on with it
+			w.branch("fewer than q answer") // a retry continues from here
 		case OrderSeal:
 			p.checkOutcome(w, o.Outcome)
 			w.send(p.at, metadata, func() { w.seal(p, o.Outcome) })

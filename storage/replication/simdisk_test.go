@@ -224,7 +224,7 @@ func (w *world) learn(b *simBroker, e *simEntry) {
 	}
 }
 
-// recovered is one live segment as the journal and the newest checkpoint tell it.
+// recovered is a live segment's state according to the journal and the latest checkpoint.
 type recovered struct {
 	base, end storage.End
 	fenced    bool

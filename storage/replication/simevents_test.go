@@ -116,7 +116,7 @@ func (s *session) lapse() bool {
 	return was
 }
 
-// refresh: a running broker tells root its newest durable group; one whose boot was superseded ends.
+// refresh reports a broker's last durable commit group to the root. A broker with a superseded boot exits.
 func (w *world) refresh() bool {
 	b := w.anyBroker()
 	if !b.running() || !b.registered {
@@ -157,7 +157,7 @@ func (w *world) somePass() bool {
 	return true
 }
 
-// duePass: a primary asks for a pass itself.
+// duePass lets a primary request a seal.
 func (w *world) duePass() bool {
 	s := w.anySession()
 	if s == nil {
@@ -191,7 +191,7 @@ func (w *world) retryPass() bool {
 func (w *world) retry(i int) bool {
 	p := w.passes[i]
 	if p.phase == phaseSeal && w.chance(.3) {
-		w.branch("seal command given up") // its outcome is unknown: whoever comes next finds it recorded or runs another pass
+		w.branch("seal command given up") // unknown outcome: the next attempt finds the seal or reruns the protocol
 		p.Finish()
 	}
 	if p.Over() || p.m.sealed != nil {
@@ -211,7 +211,7 @@ func (w *world) retry(i int) bool {
 	return true
 }
 
-// overdue: a pass waits no longer for who has not voted.
+// overdue ends the grace period for fence responses.
 func (w *world) overdue() bool {
 	if len(w.passes) == 0 {
 		return false
@@ -225,7 +225,7 @@ func (w *world) overdue() bool {
 	return len(orders) > 0
 }
 
-// interrupt: a coordinator dies in the middle of a pass; what it sent stays under way.
+// interrupt kills a coordinator during a seal. Its requests stay in flight.
 func (w *world) interrupt() bool {
 	if len(w.passes) == 0 {
 		return false
@@ -359,7 +359,7 @@ func (w *world) loseDisk(b *simBroker) {
 	w.newBroker()
 }
 
-// wipe: the disk is empty. It founds another identity; nobody votes with the old one.
+// wipe erases a disk. The broker gets a new ID, so the old one never responds to a fence.
 func (w *world) wipe() bool {
 	b := w.anyBroker()
 	if !w.mayLoseDisk(b) {
@@ -531,7 +531,7 @@ func (w *world) settle() {
 	w.violates("INV-S10", "nothing is broken, and segment %d (set %v, q %d) neither takes an append nor is it sealed", m.seq, m.set, m.q)
 }
 
-// settleBrokers lets everything that is under way come to its end.
+// settleBrokers completes all work in flight.
 func (w *world) settleBrokers() {
 	for _, b := range w.brokers {
 		if !b.up && !b.gone {

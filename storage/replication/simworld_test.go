@@ -66,7 +66,7 @@ type message struct {
 	f        func()
 }
 
-// simCall is a call that is answered once, or given up.
+// simCall is a call that gets one response or times out.
 type simCall struct {
 	done    bool
 	timeout func()
@@ -157,7 +157,7 @@ type world struct {
 	weights  []int
 }
 
-// image is a copy of a disk that somebody keeps.
+// image is a saved disk snapshot.
 type image struct {
 	broker int
 	disk   *simDisk
@@ -276,7 +276,7 @@ func (w *world) deliver() bool {
 	return true
 }
 
-// expire gives up a call.
+// expire times out a call.
 func (w *world) expire(i int) bool {
 	w.calls = slices.DeleteFunc(w.calls, func(c *simCall) bool { return c.done })
 	if len(w.calls) == 0 {

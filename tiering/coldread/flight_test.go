@@ -59,7 +59,7 @@ func TestConcurrentReadsShareOneGet(t *testing.T) {
 			if int(read.Load()) != stay || int(left.Load()) != 1000-stay || len(w.opened) != 2 || st.Joined != 999 || (st.Cancelled == 1) != (stay == 0) {
 				t.Errorf("%d stay, %d read, %d left: %+v", stay, read.Load(), left.Load(), st)
 			}
-			m.all(t, r, 1, nil) // nobody joins what was cancelled
+			m.all(t, r, 1, nil) // a canceled GET must not be joined
 		})
 	}
 }

@@ -172,7 +172,7 @@ func (m *made) wrong(got []reader.Batch, from storage.Offset, limit storage.End,
 // fast is the pace of a reader that is as fast as can be.
 const fast Pace = 1 << 40
 
-// all reads a segment from its beginning to its end in pages, and tells next, if there is one, when it is due. Any error but fail's is fatal.
+// all reads a whole segment in pages and prefetches next, if set, when due. Any error but fail's is fatal.
 func (m *made) all(t testing.TB, r *Reader, page int, next *made) {
 	t.Helper()
 	for from := m.Base; m.End.Holds(from); {

@@ -15,7 +15,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// rotted puts a segment whose footer is of noise, and its header, too.
+// rotted stores a segment with a corrupt header and footer.
 func rotted(t *testing.T, s *memstore.Store, m *made, file []byte) {
 	t.Helper()
 	file = bytes.Clone(file)

@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// record is a Register that nobody else uses.
+// record is an unshared Register.
 type record struct{ last tiering.Claim }
 
 func (r *record) Last() tiering.Claim                            { return r.last }

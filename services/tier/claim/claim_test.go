@@ -324,7 +324,7 @@ func TestRolledBackClusterCannotWrite(t *testing.T) {
 	a := w.lines[0]
 	p := a.start()
 	w.pass(t, every)
-	w.want(t, "A") // at once: nobody was here before
+	w.want(t, "A") // immediately, because the bucket is new
 	p.kill()
 	old := w.fork(a)
 	p = a.start()

@@ -64,7 +64,7 @@ func (m *merger) mergeTopic(own *metadata.Topic, found *backup) (_ *metadata.Top
 	return t, added, nil
 }
 
-// trustManifest is an Input.Have that keeps each object unless a later upload has
+// trustManifest is an Input.Locate that keeps each object unless a later upload has
 // replaced it. The audit of the running cluster finds missing objects.
 func trustManifest(more []Object) func(storage.RangeID, *manifest.Segment) string {
 	latest := indexObjects(more)

@@ -92,7 +92,7 @@ func TestUploadMatchesMetadata(t *testing.T) {
 	}
 }
 
-// rotting gives the true bytes once, and rotten ones from then on.
+// rotting returns correct bytes once, and corrupt ones afterwards.
 type rotting struct {
 	file []byte
 	at   int64

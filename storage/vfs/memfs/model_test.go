@@ -305,7 +305,7 @@ func (s *machine) rename() {
 	}
 }
 
-// crash compares a clone with the model's image; with move the test goes on in the clone.
+// crash compares a clone with the model. If move is set, the test continues on the clone.
 func (s *machine) crash(seed uint64, move bool) {
 	units := s.fs.Unsynced()
 	keep := map[Unit]bool{}

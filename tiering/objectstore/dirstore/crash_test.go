@@ -225,8 +225,7 @@ func TestCrashTestDetectsIgnoredSync(t *testing.T) {
 	}
 }
 
-// killed runs an operation on a store whose process is killed just before it can sync a folder for the nth time. The file system
-// goes on: no power cut yet.
+// killed runs an operation and kills the process before its nth directory fsync, without a power loss.
 func killed(t *testing.T, f *memfs.FS, nth int, do func(s *dirstore.Store)) {
 	t.Helper()
 	ff := faultfs.New(f)

@@ -9,7 +9,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// counting counts the folders that are read, and the entries that they have.
+// counting counts the directories and entries that are read.
 type counting struct {
 	vfs.FS
 	folders, entries int
@@ -39,15 +39,15 @@ func TestListReadsOnlyThePrefix(t *testing.T) {
 		{"c/m1/t007/", "", 0, versions, 1, versions},
 		{"c/m1/t007/", "c/m1/t007/1", 0, 1, 1, versions},
 		{"c/m1/t007/2", "", 0, 1, 1, versions},
-		{"c/m1/t007", "", 0, versions, 2, topics + versions}, // a folder's name may go on
+		{"c/m1/t007", "", 0, versions, 2, topics + versions}, // the prefix may be part of a directory name
 		{"c/m1/t007/2/x/", "", 0, 0, 1, 0},
 		{"c/m1/t007/0/", "", 0, 0, 1, 0}, // an object
 		{"c/m2/", "", 0, 0, 1, 0},
 		{"c//m1/", "", 0, 0, 0, 0},
 		{"c/../c/m1/", "", 0, 0, 0, 0},
 		{"../", "", 0, 0, 0, 0},
-		{"c/m1/", "", 4, 4, 3, topics + 2*versions},            // the second folder has the fifth
-		{"c/m1/", "c/m1/t100/1", 1, 1, 3, topics + 2*versions}, // folders before it are not read
+		{"c/m1/", "", 4, 4, 3, topics + 2*versions},            // the fifth key is in the second directory
+		{"c/m1/", "c/m1/t100/1", 1, 1, 3, topics + 2*versions}, // earlier directories are not read
 		{"c/m1/", "c/m1/t299/2", 0, 0, 2, topics + versions},   // at the end
 		{"c/m1/t007/", "c/m1/t100/1", 0, 0, 1, versions},       // behind it all
 	} {

@@ -464,7 +464,7 @@ func TestResumeRejectsReplacedObject(t *testing.T) {
 		w.mem.Inject(memstore.Fault{Kind: memstore.ShortBody, Times: 1})
 		rc, _, err := w.b.Get(w.Context(), "o", objectstore.Whole)
 		w.ok(err)
-		w.seed("o") // the same bytes even, but nobody knows that
+		w.seed("o") // even identical bytes count as a replacement
 		_, err = io.Copy(io.Discard, rc)
 		w.is("get", err, objectstore.ErrCorrupt)
 		w.ok(rc.Close())
@@ -710,7 +710,7 @@ func TestCancellationEndsCalls(t *testing.T) {
 	})
 }
 
-// TestIdleReader: a body that nobody reads for an hour is not stalled.
+// Time that the caller spends between reads is not a stall.
 func TestIdleReader(t *testing.T) {
 	in(t, memstore.Config{Latency: 20 * time.Millisecond}, func(w world) {
 		w.seed("o")
@@ -782,7 +782,7 @@ func TestConcurrencyAdaptsToThrottling(t *testing.T) {
 	})
 }
 
-// gauge tells how many lists ran at a time, and the lowest limit under which one did.
+// gauge records the number of concurrent listings and the lowest limit seen.
 type gauge struct {
 	objectstore.Bucket
 	mu           sync.Mutex

@@ -37,7 +37,7 @@ func TestCorruptionIsDetectedWithoutCRC32C(t *testing.T) {
 		var shown atomic.Value
 		p.Add(objecttest.Fault{Match: objecttest.Method(http.MethodPut, ""), Request: func(r *http.Request) {
 			shown.Store(r.Header.Clone())
-			if sums == s3store.NoChecksums { // the signature covers the bytes: damage them so that nobody on the way minds
+			if sums == s3store.NoChecksums { // the signature covers the payload, so corrupt it in a way that goes unnoticed in transit
 				return
 			}
 			objecttest.FlipRequest(r)
@@ -120,7 +120,7 @@ func TestExpiredCredentialsAreRefreshed(t *testing.T) {
 	if n := asked.Load(); n != 2 || p.Heal() != 1 {
 		t.Errorf("credentials were asked for %d times", n)
 	}
-	p.Add(objecttest.Fault{Answer: objecttest.S3Error(400, "ExpiredToken")}) // for good, and asked by HEAD, which has no words
+	p.Add(objecttest.Fault{Answer: objecttest.S3Error(400, "ExpiredToken")}) // permanent; a HEAD response has no error body
 	_, err := b.Head(t.Context(), "o")
 	if !errors.Is(err, objectstore.ErrDenied) || errors.Is(err, objectstore.ErrNotFound) || !strings.Contains(err.Error(), "ExpiredToken") {
 		t.Errorf("head: %v", err)
