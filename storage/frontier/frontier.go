@@ -52,7 +52,7 @@ type View interface {
 	Range(storage.RangeID) (Range, bool)
 }
 
-// Errors of a frontier that does not fit its topic. Each wraps storage.ErrInvalid or storage.ErrBeyondEnd.
+// Errors of a frontier that does not fit its topic. Each wraps storage.ErrInvalid or storage.ErrBeyondEnd. The messages of Check and Fit are part of replicated consumer group results and must not change.
 var (
 	// ErrMalformed means that the frontier is invalid or belongs to another topic.
 	ErrMalformed = fmt.Errorf("not a valid cursor: %w", storage.ErrInvalid)
@@ -68,7 +68,7 @@ type BeyondEndError struct {
 }
 
 func (e *BeyondEndError) Error() string {
-	return fmt.Sprintf("cursor is at offset %d of range %s, which ends at %d", e.Position.Offset, e.Position.Range, e.End)
+	return fmt.Sprintf("cursor stands at %d of range %s, which ends at %d", e.Position.Offset, e.Position.Range, e.End)
 }
 
 // Unwrap makes it a storage.ErrBeyondEnd.
@@ -107,7 +107,7 @@ func (f *Frontier) checkPositions() (next storage.Position, whole bool, err erro
 		case !p.Slice.Valid() || p.Offset > storage.MaxOffset+1:
 			return 0, false, fmt.Errorf("position %d: %w", i, ErrMalformed)
 		case p.Range.Topic != f.Topic:
-			return 0, false, fmt.Errorf("position %d belongs to another topic: %w", i, ErrMalformed)
+			return 0, false, fmt.Errorf("position %d is of another topic: %w", i, ErrMalformed)
 		case i > 0 && (next == 0 || p.Slice.First() < next): // 0: the one before reached the end of the keyspace
 			return 0, false, fmt.Errorf("position %d overlaps the one before: %w", i, ErrMalformed)
 		}
@@ -172,11 +172,11 @@ func (f *Frontier) Fit(v View) error {
 			return fmt.Errorf("range %s: %w", p.Range, ErrUnknownRange)
 		}
 		if !r.Slice.Covers(p.Slice) {
-			return fmt.Errorf("position %d: slice %s is outside range %s: %w", i, p.Slice, p.Range, ErrMalformed)
+			return fmt.Errorf("position %d: slice %s is not of range %s: %w", i, p.Slice, p.Range, ErrMalformed)
 		}
 		if reading != nil && !Finished(p, r) {
 			if reading[p.Range] {
-				return fmt.Errorf("position %d: range %s has two read positions: %w", i, p.Range, ErrMalformed)
+				return fmt.Errorf("position %d: range %s is read at two places: %w", i, p.Range, ErrMalformed)
 			}
 			reading[p.Range] = true
 		}

@@ -363,7 +363,7 @@ func TestFailedDirSyncStopsWrites(t *testing.T) {
 	_, perr := s.Put(ctx, "c", c, objectstore.PutOptions{})
 	_, herr := s.Head(ctx, "b")
 	for what, err := range map[string]error{"put": perr, "head": herr, "delete": s.Delete(ctx, []string{"a"})[0]} {
-		if !errors.Is(err, objectstore.ErrUnavailable) || !strings.Contains(err.Error(), "not certain") {
+		if !errors.Is(err, objectstore.ErrUnavailable) || !strings.Contains(err.Error(), "is uncertain") {
 			t.Errorf("%s afterwards: %v", what, err)
 		}
 	}
