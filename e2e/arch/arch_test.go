@@ -1,4 +1,4 @@
-// Package arch holds the arrows of the house plan: who may import whom, and which library is confined to which package.
+// Package arch enforces the repository's import rules and size limits.
 package arch
 
 import (
@@ -24,7 +24,7 @@ type pkg struct {
 
 func load(t *testing.T) []pkg {
 	t.Helper()
-	// The go command takes an earlier result if no file has changed that the test itself has seen: what go list reads is unknown to it.
+	// Walk the tree so that the test cache tracks it. The cache does not see what go list reads.
 	if err := filepath.WalkDir("../..", func(path string, d fs.DirEntry, err error) error {
 		if d != nil && d.IsDir() && path != "../.." && (strings.HasPrefix(d.Name(), ".") || d.Name() == "node_modules") {
 			return fs.SkipDir
@@ -54,7 +54,7 @@ func load(t *testing.T) []pkg {
 	return all
 }
 
-// rank orders the trees: a package imports only trees of a lower or equal rank. gen stands beside them.
+// rank returns a package's layer. A package may import only its own or lower layers; gen is exempt.
 func rank(path string) int {
 	for i, tree := range []string{"storage", "tiering", "services", "client", "cmd", "terraform"} {
 		if path == tree || strings.HasPrefix(path, tree+"/") {
@@ -64,14 +64,13 @@ func rank(path string) int {
 	return 0
 }
 
-// service is the part of a package's path that names its service: what lies below it may know each other.
+// service returns the service that a package belongs to. Packages of one service may import each other.
 func service(path string) string {
 	parts := strings.SplitN(path, "/", 3)
 	return strings.Join(parts[:min(2, len(parts))], "/")
 }
 
-// services that may be imported by other services: vocabulary of the wire, of the metadata, of placement, and of what telemetry binds. All others meet in
-// services/broker.
+// shared lists the packages that any service may import. All others are connected only in services/broker.
 var shared = []string{"services/rpc", "services/rpc/codec", "services/controlplane", "services/controlplane/metadata", "services/controlplane/root", "services/controlplane/watch",
 	"services/controlplane/reconciler", "services/controlplane/recovery", "services/replica", "services/repair", "services/repair/heal", "services/transport", "services/replica/wire",
 	"services/placement", "services/tier", "services/tier/restore", "services/tier/sweep"}
@@ -88,11 +87,11 @@ func violations(all []pkg) (out []string) {
 		"github.com/minio/":                     {"tiering/objectstore/miniostore"},
 		"github.com/versity/":                   {"a process of its own"}, // the S3 server of the tests
 	}
-	// The drivers of a bucket are known in one place only; all others know the contract.
+	// Only bucketurl imports the drivers. Everything else uses the interface.
 	drivers := []string{"tiering/objectstore/s3store", "tiering/objectstore/miniostore", "tiering/objectstore/dirstore"}
 	pure := []string{"storage", "storage/batch", "storage/frontier", "storage/group", "storage/group/member", "storage/producers", "storage/replication", "services/controlplane/metadata", "services/controlplane/root", "services/controlplane/voters", "services/placement", "tiering"}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
-	// batch pools encoders; root has durations in its policy, and a test of its own forbids it the clock.
+	// batch pools encoders. root uses durations, and a separate test checks that it never reads the clock.
 	excused := map[string]string{"storage/batch": "sync", "services/controlplane/root": "time", "tiering": "time"}
 	known := []string{"client", "storage", "services/transport", "services/controlplane/metadata"} // to the Terraform provider
 	for _, p := range all {
@@ -104,7 +103,7 @@ func violations(all []pkg) (out []string) {
 				case strings.HasPrefix(to, "gen/"):
 				case strings.HasPrefix(from, "internal/") && strings.HasPrefix(to, "internal/"):
 				case strings.HasPrefix(from, "internal/"):
-					out = append(out, from+" imports "+to+": what every tree may use knows nothing of ours")
+					out = append(out, from+" imports "+to+": internal packages may import only each other")
 				case strings.HasPrefix(to, "e2e/") && rank(from) > 0:
 					out = append(out, from+" imports "+to+", which is for tests")
 				case slices.Contains(drivers, to) && from != "tiering/objectstore/bucketurl":
@@ -114,14 +113,14 @@ func violations(all []pkg) (out []string) {
 				case from == "client" || from == "client/clienttest":
 					allowed := strings.HasPrefix(to, "storage") || to == "services/rpc/codec" || to == "internal/pause" || from == "client/clienttest" && (to == "client" || to == "services/broker")
 					if !allowed {
-						out = append(out, from+" imports "+to+": the SDK knows only the API, storage and the codec")
+						out = append(out, from+" imports "+to+": the SDK may import only the API, storage and the codec")
 					}
 				case strings.HasPrefix(from, "terraform/") && !slices.Contains(known, to) && !strings.HasPrefix(to, "internal/") && !strings.HasPrefix(to, "terraform/"):
-					out = append(out, from+" imports "+to+": the provider knows the API, the SDK, and the API's rules on names")
+					out = append(out, from+" imports "+to+": the provider may import only the API, the SDK and name validation")
 				case rank(from) > 0 && rank(to) > rank(from):
-					out = append(out, from+" imports "+to+", which stands above it")
+					out = append(out, from+" imports "+to+", which is in a higher layer")
 				case rank(from) == 3 && rank(to) == 3 && from != "services/broker" && !slices.Contains(shared, to) && service(from) != service(to):
-					out = append(out, from+" imports "+to+": services meet only in services/broker")
+					out = append(out, from+" imports "+to+": only services/broker may connect services")
 				}
 				continue
 			}
@@ -144,7 +143,6 @@ func TestArrows(t *testing.T) {
 	}
 }
 
-// TestTheCheckSees gives the check one of each fault.
 func TestTheCheckSees(t *testing.T) {
 	bad := []pkg{
 		{ImportPath: module + "/storage/journal", Imports: []string{module + "/services/rpc"}},
@@ -166,6 +164,6 @@ func TestTheCheckSees(t *testing.T) {
 		{ImportPath: module + "/cmd/malachi", Imports: []string{"github.com/hashicorp/terraform-plugin-framework/types"}},
 	}
 	if got := violations(bad); len(got) != len(bad) {
-		t.Errorf("of %d faults it sees %d: %v", len(bad), len(got), got)
+		t.Errorf("want %d violations, got %d: %v", len(bad), len(got), got)
 	}
 }

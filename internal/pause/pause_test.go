@@ -32,7 +32,7 @@ func TestGrowingDoublesUpToItsMost(t *testing.T) {
 	}
 }
 
-// TestAfter: a look over everything takes at most a hundredth of the time, and comes at least once in the longest.
+// A full scan takes at most 1% of the time, up to the maximum interval.
 func TestAfter(t *testing.T) {
 	for _, c := range []struct{ took, want time.Duration }{
 		{time.Millisecond, 5 * time.Second}, {100 * time.Millisecond, 10 * time.Second}, {time.Minute, time.Minute},

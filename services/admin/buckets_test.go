@@ -95,7 +95,7 @@ func (p *plans) CloseSource(_ context.Context, url string) error {
 	return nil
 }
 
-// TestRestoresCloseTheirSource: a bucket is closed after its last reader, also of a restore that fails, and one that only a manifest names, and what callers may not name is not even opened.
+// This includes failed restores and buckets that only a manifest names. Disallowed buckets are never opened.
 func TestRestoresCloseTheirSource(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &plans{open: map[string]int{}, hold: make(chan struct{})}
@@ -172,7 +172,6 @@ func values(m map[string]int) (out []int) {
 	return out
 }
 
-// TestFolderByItsWholePath: what would be another folder for another broker, or after a start elsewhere, gets on no record.
 func TestFolderByItsWholePath(t *testing.T) {
 	s, ctx := New(Deps{}), t.Context()
 	for name, call := range map[string]func() error{

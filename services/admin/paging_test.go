@@ -11,7 +11,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestPagesGoOnWhereEntriesAreGone: what a token stands behind may be deleted before the next page is asked for.
 func TestPagesGoOnWhereEntriesAreGone(t *testing.T) {
 	const timeline = "0000000000000000-"
 	all := []string{timeline + "2/0", timeline + "2/9", timeline + "2/10", timeline + "10/0", timeline + "10/1", "00000000000000a0-1/0"}

@@ -17,7 +17,6 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// TestSettingsOnTheWire: each setting comes back from JSON as it was: unset, off, at 0, and at a value.
 func TestSettingsOnTheWire(t *testing.T) {
 	inv.Covers(t, "INV-O1")
 	whole := reflect.TypeFor[root.Settings]()
@@ -100,7 +99,7 @@ func (w *world) DeletePolicy(_ context.Context, name string, _ uint64) error {
 	return nil
 }
 
-// TestPolicyInUseIsKept: also where it cannot be told whether it is.
+// Deletion also fails if usage cannot be determined.
 func TestPolicyInUseIsKept(t *testing.T) {
 	inv.Covers(t, "INV-O2")
 	for _, c := range []struct {
@@ -125,7 +124,6 @@ func TestPolicyInUseIsKept(t *testing.T) {
 	}
 }
 
-// TestEffectIsWhatTheChangeAdds: not what is to be done anyway.
 func TestEffectIsWhatTheChangeAdds(t *testing.T) {
 	m := metadata.New(storage.CurrentLevel)
 	uid := storage.TopicUID{1}
@@ -164,7 +162,6 @@ func TestEffectIsWhatTheChangeAdds(t *testing.T) {
 	}
 }
 
-// TestFoldersOfPoliciesAreAbsolute: each broker would have its own idea of a relative one.
 func TestFoldersOfPoliciesAreAbsolute(t *testing.T) {
 	for url, ok := range map[string]bool{"dir:/shared": true, "dir:shared": false, "s3://logs?region=eu-central-1": true} {
 		if _, faults := parseSettings(&v1.PolicySettings{TieringBucket: &url}); (len(faults) == 0) != ok {

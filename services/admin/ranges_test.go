@@ -9,7 +9,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestTowardRangesOfOneDepth: whatever ranges a topic has, the steps lead to those that are asked for, and on the way there are never more than before or after.
+// The range count never exceeds the larger of the initial and target counts.
 func TestTowardRangesOfOneDepth(t *testing.T) {
 	seed := rand.Uint64()
 	random := rand.New(rand.NewPCG(seed, 0))

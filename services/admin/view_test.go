@@ -7,7 +7,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestSilenceIsNotNo: a metadata group counts as asked for its blocked ranges only if it has a quorum and its leader has answered.
 func TestSilenceIsNotNo(t *testing.T) {
 	vnodes := []uint32{0, 1, 2, 3, 4, 5}
 	led := map[uint32]bool{0: true, 1: true, 2: true, 3: true, 5: true}

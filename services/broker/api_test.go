@@ -70,7 +70,6 @@ func reason(out map[string]any) string {
 	return r
 }
 
-// TestCurlDoesTheWholeJob is the issue's three calls, with nothing but HTTP.
 func TestCurlDoesTheWholeJob(t *testing.T) {
 	s := clienttest.Start(t)
 	if code, out := post(t, s, "AdminService/CreateTopic", `{"name":"orders","initialRanges":4}`); code != 200 {
@@ -188,7 +187,6 @@ func withCodec(b []byte, codec byte) []byte {
 	return b
 }
 
-// TestEveryProtocol writes and reads over Connect, gRPC and gRPC-Web, in binary and in JSON: the same bytes are stored.
 func TestEveryProtocol(t *testing.T) {
 	s := clienttest.Start(t)
 	value, err := structpb.NewValue(map[string]any{"z": 1, "a": []any{true, nil, 0.1, 1.0, "ü\u2028\"\\\n"}})
@@ -239,8 +237,6 @@ func TestEveryProtocol(t *testing.T) {
 	}
 }
 
-// TestFairAndOrderedOverRanges reads a topic of several ranges with tiny budgets while it is written: every record once, every key in order, no
-// range starved.
 func TestFairAndOrderedOverRanges(t *testing.T) {
 	inv.Covers(t, "INV-C9", "INV-C8")
 	s := clienttest.Start(t)
@@ -300,7 +296,6 @@ func TestFairAndOrderedOverRanges(t *testing.T) {
 	}
 }
 
-// TestWaitIsWokenOrEnds: a fetch that waits is woken by a record, and otherwise ends with its cursor.
 func TestWaitIsWokenOrEnds(t *testing.T) {
 	inv.Covers(t, "INV-C10")
 	s := clienttest.Start(t)
@@ -332,7 +327,6 @@ func TestWaitIsWokenOrEnds(t *testing.T) {
 	}
 }
 
-// TestSubscribe streams records as they come, with heartbeats between, and resumes.
 func TestSubscribe(t *testing.T) {
 	s := clienttest.Start(t)
 	c := s.Client(t, "t")
@@ -389,7 +383,6 @@ func TestSubscribe(t *testing.T) {
 	}
 }
 
-// TestRestart: after a restart the old segment is closed by a pass and the range goes on, by itself; nothing is lost, nothing comes twice.
 func TestRestart(t *testing.T) {
 	inv.Covers(t, "INV-S16", "INV-D5")
 	s := clienttest.Start(t)
@@ -440,7 +433,6 @@ func TestRestart(t *testing.T) {
 	}
 }
 
-// TestDeletedTopicNeverMeetsItsNextLife: delete frees the name at once, removes the data, and cursors of the old life are refused.
 func TestDeletedTopicNeverMeetsItsNextLife(t *testing.T) {
 	s := clienttest.Start(t)
 	c := s.Client(t, "t")
@@ -466,7 +458,6 @@ func TestDeletedTopicNeverMeetsItsNextLife(t *testing.T) {
 	}
 }
 
-// TestProduceAnswersPerRun: records of several ranges are answered per run, with the indexes of each.
 func TestProduceAnswersPerRun(t *testing.T) {
 	s := clienttest.Start(t)
 	post(t, s, "AdminService/CreateTopic", `{"name":"t","initialRanges":16}`)
@@ -490,7 +481,6 @@ func TestProduceAnswersPerRun(t *testing.T) {
 	}
 }
 
-// TestOps asks the operations port.
 func TestOps(t *testing.T) {
 	s := clienttest.Start(t)
 	for ready := false; !ready; { // the replicas of the last start are looked at first, also where there are none

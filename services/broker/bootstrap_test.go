@@ -51,7 +51,6 @@ func foundBeside(t *testing.T, url string) (cluster, said string) {
 	return b.Cluster(), log.String()
 }
 
-// TestFoundsBesideNothing: a folder that is not there yet, or empty, holds no cluster, and that is no fault.
 func TestFoundsBesideNothing(t *testing.T) {
 	for _, folder := range []string{t.TempDir(), filepath.Join(t.TempDir(), "not", "there")} {
 		if _, said := foundBeside(t, "dir:"+folder); !strings.Contains(said, "bootstrapping a cluster") || strings.Contains(said, "level=WARN msg=\"the bucket") {
@@ -60,7 +59,7 @@ func TestFoundsBesideNothing(t *testing.T) {
 	}
 }
 
-// TestFoundsBesideWhatIsLost: a bucket that names nobody whom this broker could ask keeps no founding up, and the log says how to bring back what it holds.
+// The bucket names no broker to contact, so bootstrap proceeds and logs how to restore.
 func TestFoundsBesideWhatIsLost(t *testing.T) {
 	lost := storage.ClusterID{7}
 	for name, record := range map[string]func(context.Context, objectstore.Bucket) error{

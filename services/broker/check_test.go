@@ -13,7 +13,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestNamesOfHosts: what can't be a host, or is none that others can call, is refused with what to write instead.
 func TestNamesOfHosts(t *testing.T) {
 	for name, want := range map[string]string{
 		"broker1": "", "my_host": "", "::1": "", "[::1]": "", "10.0.0.1": "", "fe80::1%eth0": "", " Broker1.example.net ": "",
@@ -37,7 +36,7 @@ func TestNamesOfHosts(t *testing.T) {
 	}
 }
 
-// TestCheckIsAsStrictAsAStart: what a start would refuse is found without one, and nothing is made.
+// The check must also create no files.
 func TestCheckIsAsStrictAsAStart(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "file")
 	if err := os.WriteFile(file, []byte("x"), 0o600); err != nil {
@@ -68,7 +67,6 @@ func TestCheckIsAsStrictAsAStart(t *testing.T) {
 	}
 }
 
-// TestRaftFolderOfAnother: a lost data directory beside metadata that is left costs the cluster no broker on record that never comes.
 func TestRaftFolderOfAnother(t *testing.T) {
 	cfg := Config{Data: filepath.Join(t.TempDir(), "data"), RaftDir: t.TempDir(), API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0", Gossip: "127.0.0.1:0", Bootstrap: true}
 	if err := os.WriteFile(filepath.Join(cfg.RaftDir, "IDENTITY"), []byte("cluster a broker b\n"), 0o600); err != nil {
@@ -90,7 +88,6 @@ func TestRaftFolderOfAnother(t *testing.T) {
 	}
 }
 
-// TestNameWithoutAddressIsWaitedFor: in a cluster of containers a broker's own name may appear after its start.
 func TestNameWithoutAddressIsWaitedFor(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	log := slog.New(slog.NewTextHandler(onWrite(func(line string) {
@@ -115,7 +112,6 @@ func (f onWrite) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// TestRoomOfAFirstStart: a disk that is too small is told what a new folder takes, not what a restart does.
 func TestRoomOfAFirstStart(t *testing.T) {
 	for size, want := range map[int64]string{0: "needs 144 MiB", 16 << 20: "needs 48 MiB"} {
 		err := (&Broker{cfg: Config{JournalFileBytes: size}}).explainDiskFull(syscall.ENOSPC)

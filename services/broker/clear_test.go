@@ -53,8 +53,7 @@ func breakJournal(t *testing.T, dir string) {
 	}
 }
 
-// TestClearFailed: a failed write ends appends for good, reads go on, and an operator's order has the broker recover its folder in the same process, on the same
-// addresses: everything acknowledged is there, and it takes appends again.
+// After a write error, reads continue. Clearing it recovers all acknowledged records and keeps the addresses.
 func TestClearFailed(t *testing.T) {
 	inv.Covers(t, "INV-D8")
 	cfg := config(t.TempDir())

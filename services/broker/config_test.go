@@ -52,7 +52,6 @@ func TestValidateReportsEveryFault(t *testing.T) {
 	}
 }
 
-// A path that cannot be a data folder is refused as one, and nothing is made of it.
 func TestPathThatIsNoFolder(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "file")
 	if err := os.WriteFile(file, []byte("x"), 0o600); err != nil {
@@ -67,7 +66,6 @@ func TestPathThatIsNoFolder(t *testing.T) {
 	}
 }
 
-// TestAddressesAsPeopleTypeThem: what is meant is what counts.
 func TestAddressesAsPeopleTypeThem(t *testing.T) {
 	clean := Config{Data: "d", Advertise: "broker1", Join: []string{"broker1:4042", "broker2:4042", "broker3:4042"}, Bootstrap: true}
 	for _, join := range [][]string{
@@ -88,7 +86,6 @@ func TestAddressesAsPeopleTypeThem(t *testing.T) {
 	}
 }
 
-// TestNameIsAdvertised: where certificates are checked, others hear the name that all ports listen on.
 func TestNameIsAdvertised(t *testing.T) {
 	on := func(api, others, ca string) Config {
 		return Config{API: api + ":1", Ops: others + ":2", RPC: others + ":3", Raft: others + ":4", Gossip: others + ":5", TLS: transport.Files{CA: ca}}.WithDefaults()

@@ -11,7 +11,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 )
 
-// TestConnectionsAreBounded: a client beyond the bound is told at once by the end of its connection, and there is room again when another one leaves.
+// Connections above the limit are closed immediately, until another client disconnects.
 func TestConnectionsAreBounded(t *testing.T) {
 	inv.Covers(t, "INV-R15")
 	raw, err := net.Listen("tcp", "127.0.0.1:0")

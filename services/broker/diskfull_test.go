@@ -52,8 +52,7 @@ func answerOf(t *testing.T, url string) (int, string) {
 	return res.StatusCode, string(b)
 }
 
-// TestDiskFull fills a real file system: the error is clear and retryable, what was acknowledged is read back while the disk is full and after a
-// restart, and when a topic is deleted appends go on.
+// Fills a real file system. Writes fail with a retryable error until a topic is deleted.
 func TestDiskFull(t *testing.T) {
 	inv.Covers(t, "INV-R7")
 	cfg := config(smallDisk(t, "320m"))

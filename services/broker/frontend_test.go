@@ -35,7 +35,6 @@ func get(t *testing.T, url string) (int, string) {
 	}
 }
 
-// TestWaitingBrokerAnswers: a broker that waits for its cluster lives, is not ready, and says why, on the operations port and to clients.
 func TestWaitingBrokerAnswers(t *testing.T) {
 	var ports []string
 	for range 3 {
@@ -92,7 +91,7 @@ func TestWaitingBrokerAnswers(t *testing.T) {
 	}
 }
 
-// TestGaugesOfThisBroker: what others coordinate is no work of this broker's, so that sums over all brokers are right; and a disk is full also where only that of the Raft log is.
+// This keeps cluster-wide sums correct. A full Raft disk also counts as a full disk.
 func TestGaugesOfThisBroker(t *testing.T) {
 	if n := countCoordinatedTopics([]controlplane.VnodeStatus{{Topics: 1, Leader: true}, {Topics: 2, HasLeader: true}, {Topics: 4, Leader: true}}); n != 5 {
 		t.Errorf("it coordinates %d topics", n)

@@ -7,7 +7,6 @@ import (
 	"github.com/malachilog/malachi/client/clienttest"
 )
 
-// TestCurlSharesATopic: two readers that know nothing but Poll share a topic. One goes, and the other has all from there on.
 func TestCurlSharesATopic(t *testing.T) {
 	s := clienttest.Start(t)
 	if code, out := post(t, s, "AdminService/CreateTopic", `{"name":"orders","initialRanges":4}`); code != 200 {
@@ -74,7 +73,6 @@ func TestCurlSharesATopic(t *testing.T) {
 	}
 }
 
-// TestGroupRefuses: each fault has its own reason, and changes nothing.
 func TestGroupRefuses(t *testing.T) {
 	s := clienttest.Start(t)
 	for _, name := range []string{"orders", "others"} {

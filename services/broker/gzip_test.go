@@ -17,7 +17,6 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-// TestGzipRequests: every call takes gzip, in each protocol, and what becomes larger than a request may be is refused.
 func TestGzipRequests(t *testing.T) {
 	s := clienttest.Start(t)
 	for name, o := range map[string][]connecthttp.Option{"connect": nil, "json": {connecthttp.WithProtoJSON()}, "grpc": {connecthttp.WithGRPC()}, "grpcweb": {connecthttp.WithGRPCWeb()}} {

@@ -10,7 +10,6 @@ import (
 	"github.com/malachilog/malachi/storage/datadir"
 )
 
-// TestFolderNamesTheLevel: what an older build reads first says that the folder is not for it, before the broker serves.
 func TestFolderNamesTheLevel(t *testing.T) {
 	inv.Covers(t, "INV-M10")
 	cfg := config(t.TempDir())

@@ -10,7 +10,6 @@ import (
 	"github.com/malachilog/malachi/client/clienttest"
 )
 
-// TestListsHavePages: what comes whole to who asks for no page comes in pages to who does.
 func TestListsHavePages(t *testing.T) {
 	admin := clienttest.Start(t).Client(t).Admin()
 	if _, err := admin.CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: "t", InitialRanges: 16}); err != nil {
@@ -50,7 +49,6 @@ func TestListsHavePages(t *testing.T) {
 	}
 }
 
-// TestCreatePolicyAgain: who has not had the answer asks again, and is told of the policy that he made.
 func TestCreatePolicyAgain(t *testing.T) {
 	admin := clienttest.Start(t).Client(t).Admin()
 	one := int32(1)
@@ -73,7 +71,6 @@ func TestCreatePolicyAgain(t *testing.T) {
 	}
 }
 
-// TestPreviewOfANewPolicy: what creating it would refuse is refused, and nothing is created.
 func TestPreviewOfANewPolicy(t *testing.T) {
 	c := clienttest.Start(t).Client(t)
 	preview := func(name string, copies int32) error {

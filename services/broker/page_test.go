@@ -14,7 +14,6 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// TestPageForPeople: GET / of the operations port shows all topics, in parts, with links that work and nothing that a browser would run or fetch.
 func TestPageForPeople(t *testing.T) {
 	s := clienttest.Start(t)
 	c := s.Client(t)

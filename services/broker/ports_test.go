@@ -8,7 +8,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestAnotherFreePort: a start that chooses its ports goes on when somebody has taken one meanwhile, and one that was told its ports ends.
 func TestAnotherFreePort(t *testing.T) {
 	taken := fmt.Errorf("raft: %w", ErrPortInUse)
 	free, fixed := Config{Raft: "127.0.0.1:0", Gossip: "127.0.0.1:4044"}, Config{Raft: "127.0.0.1:4043", Gossip: "127.0.0.1:4044"}

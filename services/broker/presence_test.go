@@ -21,8 +21,6 @@ import (
 	"github.com/malachilog/malachi/services/broker"
 )
 
-// TestBrokenGossipStopsNothing: the broker that leads the topics' metadata gets a wrong gossip key, sees nobody by gossip from then on, and is seen by nobody.
-// All three serve all the same, and say what is wrong.
 func TestBrokenGossipStopsNothing(t *testing.T) {
 	inv.Covers(t, "INV-M16")
 	files, pool := certificates(t)

@@ -16,8 +16,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// TestSplitAndMergeUnderLoad: ranges are split and merged while keyed records come in and are read. Every key's records arrive once and in order, and a cursor
-// from before the first split still leads to all of them.
+// Each key's records arrive once and in order, even from a cursor that predates the first split.
 func TestSplitAndMergeUnderLoad(t *testing.T) {
 	inv.Covers(t, "INV-C5", "INV-C6", "INV-C9")
 	c := clienttest.Start(t).Client(t, "orders")
@@ -101,7 +100,7 @@ func TestSplitAndMergeUnderLoad(t *testing.T) {
 	}
 }
 
-// TestTopicGrowsWithItsLoad: the ranges of a busy topic are split until it has as many as its policy lets it have. One whose load is of one key stays as it is.
+// A topic whose load has a single key is not split.
 func TestTopicGrowsWithItsLoad(t *testing.T) {
 	cfg := config(t.TempDir())
 	cfg.SplitAfter = 300 * time.Millisecond
@@ -139,8 +138,6 @@ func TestTopicGrowsWithItsLoad(t *testing.T) {
 	}
 }
 
-// TestOrderWhileLanesFollow: a client that has many records of each key on their way goes on in order, and with narrower batches, when its topic gets more ranges, and
-// when it gets fewer.
 func TestOrderWhileLanesFollow(t *testing.T) {
 	inv.Covers(t, "INV-C5")
 	c := clienttest.Start(t).Client(t, "orders")

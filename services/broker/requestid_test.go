@@ -16,7 +16,6 @@ import (
 	"github.com/malachilog/malachi/services/broker"
 )
 
-// TestRequestsHaveAnID: an answer, its error and the broker's log line name the request alike, by the caller's id where that is a sane one.
 func TestRequestsHaveAnID(t *testing.T) {
 	said := &logs{}
 	b, err := broker.Open(t.Context(), config(t.TempDir()), slog.New(slog.NewTextHandler(said, &slog.HandlerOptions{Level: slog.LevelDebug})))

@@ -65,8 +65,6 @@ func serve(t *testing.T, cfg broker.Config) (c *client.Client, stop func()) {
 	}
 }
 
-// TestRollOnSize writes many times a segment's size, with the journal recycled on the way: the segments chain without a hole, and a reader gets
-// every record once and in order, across them.
 func TestRollOnSize(t *testing.T) {
 	inv.Covers(t, "INV-D4", "INV-D2")
 	cfg := config(t.TempDir())

@@ -13,8 +13,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestRolledBackDiskStaysRefused: a data folder that was set back is refused by its boot at first, then by its journal, and goes on being refused
-// however often it is started: each start writes a checkpoint, and what it writes itself proves nothing.
+// Each start writes a checkpoint, which must not make the journal look current.
 func TestRolledBackDiskStaysRefused(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	cfg := config(t.TempDir())

@@ -13,7 +13,6 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-// TestClientsLearnTheBrokers: who knows one broker is told of all, and a reader of the broker that takes the records.
 func TestClientsLearnTheBrokers(t *testing.T) {
 	files, pool := certificates(t)
 	keys := keyFile(t, 7)

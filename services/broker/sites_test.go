@@ -9,8 +9,7 @@ import (
 	"github.com/malachilog/malachi/services/broker"
 )
 
-// TestOtherNamesAreRefusedOnLoopback: a site that has its own name point to this machine reaches neither port; names of this machine and of its proxy do. With
-// allowed_hosts set, that holds on every listener.
+// This prevents DNS rebinding. With allowed_hosts, it applies to every listener.
 func TestOtherNamesAreRefusedOnLoopback(t *testing.T) {
 	for _, c := range []struct {
 		listen, host string
@@ -56,7 +55,6 @@ func TestOtherNamesAreRefusedOnLoopback(t *testing.T) {
 	}
 }
 
-// TestAllowedOrigins: pages of a site that is on the list may call, with what Connect and gRPC-Web send; others may not.
 func TestAllowedOrigins(t *testing.T) {
 	cfg := config(t.TempDir())
 	cfg.AllowedOrigins = []string{"https://App.example.net:443/"}

@@ -16,7 +16,6 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-// TestReaderThatTakesNothing: writes go on while a subscriber takes nothing of a stream that is larger than all buffers between. When it reads, each record is there once.
 func TestReaderThatTakesNothing(t *testing.T) {
 	inv.Covers(t, "INV-G6", "INV-G7")
 	s := clienttest.Start(t)

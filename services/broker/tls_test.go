@@ -165,8 +165,7 @@ func secured(t *testing.T, files transport.Files, keys []string, said *logs) (br
 	return brokers, rpc
 }
 
-// TestClusterOverTLS: three brokers with certificates and gossip keys found a cluster and take records; who comes without is told so and refused,
-// at the ports for clients and at those for brokers.
+// Clients and peers without certificates are rejected.
 func TestClusterOverTLS(t *testing.T) {
 	files, pool := certificates(t)
 	keys := keyFile(t, 7)

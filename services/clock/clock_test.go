@@ -8,7 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestClockThatJumped: a broker that was off for long cannot be told from one whose clock was behind; how long it runs then does not matter.
+// A long outage is indistinguishable from a clock that was slow, regardless of later uptime.
 func TestClockThatJumped(t *testing.T) {
 	inv.Covers(t, "INV-T12")
 	start := time.Now()

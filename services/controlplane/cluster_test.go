@@ -410,7 +410,6 @@ func three(t *testing.T) *cluster {
 	return cl
 }
 
-// TestKilledLeader kills whoever leads, without a word, and asks at once: whoever asks gets an answer, from each of the others.
 func TestKilledLeader(t *testing.T) {
 	cl := three(t)
 	topics := map[string]storage.TopicUID{}
@@ -451,7 +450,6 @@ func TestKilledLeader(t *testing.T) {
 	}
 }
 
-// TestLeadershipIsSpread: after a while the groups are led from all three, and stay so.
 func TestLeadershipIsSpread(t *testing.T) {
 	inv.Covers(t, "INV-M8")
 	cl := newCluster(t)
@@ -495,7 +493,6 @@ func (cl *cluster) remove(by, p *peer) {
 	}, func() string { return err.Error() })
 }
 
-// TestReplacedByCommand removes a dead voter: a fourth broker takes its votes, and the dead one never comes back.
 func TestReplacedByCommand(t *testing.T) {
 	inv.Covers(t, "INV-M6")
 	cl := three(t)
@@ -534,8 +531,6 @@ func TestReplacedByCommand(t *testing.T) {
 	}
 }
 
-// TestReplacedAfterAbsence: a voter that is away for too long gives way to another broker, and when it comes back it joins with new
-// replicas.
 func TestReplacedAfterAbsence(t *testing.T) {
 	inv.Covers(t, "INV-M6", "INV-M8")
 	cl := newCluster(t).everywhere(func(c *Config) { c.ReplaceAfter = 3 * time.Second })
@@ -570,8 +565,6 @@ func TestReplacedAfterAbsence(t *testing.T) {
 	cl.agree(topics)
 }
 
-// TestReplacedWhileRunning: a broker that the others have not reached for too long, though it runs, loses its votes, and goes on with new replicas in the
-// same process.
 func TestReplacedWhileRunning(t *testing.T) {
 	inv.Covers(t, "INV-M15")
 	cl := newCluster(t).everywhere(func(c *Config) { c.ReplaceAfter = time.Second })
@@ -605,8 +598,6 @@ func TestReplacedWhileRunning(t *testing.T) {
 	cl.agree(topics)
 }
 
-// TestWipedBrokerJoinsAnew: an empty disk in the place of a voter is a new broker; the folder with the old id and nothing in it is
-// refused.
 func TestWipedBrokerJoinsAnew(t *testing.T) {
 	inv.Covers(t, "INV-D9", "INV-M5")
 	cl := three(t)
@@ -623,8 +614,7 @@ func TestWipedBrokerJoinsAnew(t *testing.T) {
 	cl.agree(topics)
 }
 
-// TestLostReplicaIsRefused: a folder that has lost only what the library keeps is refused as well: its replicas had votes, and made
-// anew they would give them a second time.
+// Recreating a replica whose Raft data was lost could make it vote twice.
 func TestLostReplicaIsRefused(t *testing.T) {
 	inv.Covers(t, "INV-D9", "INV-M5")
 	cl := three(t)
@@ -647,8 +637,6 @@ func TestLostReplicaIsRefused(t *testing.T) {
 	cl.nodes[0].create("after")
 }
 
-// TestGroupWithoutQuorumKeepsOnlyItsTopicsAway: two of five brokers are down, and some groups have lost their quorum with them. A broker that starts then serves
-// the topics of all others.
 func TestGroupWithoutQuorumKeepsOnlyItsTopicsAway(t *testing.T) {
 	inv.Covers(t, "INV-M15")
 	cl := newCluster(t).everywhere(func(c *Config) { c.Vnodes, c.ReplaceAfter = 16, time.Second })
@@ -723,7 +711,6 @@ func (cl *cluster) pair() (a, b *peer) {
 	return nil, nil
 }
 
-// TestJoinBySnapshot: the log of the groups is long gone when others join, vote, restart and lead.
 func TestJoinBySnapshot(t *testing.T) {
 	cl := newCluster(t).everywhere(func(c *Config) { c.SnapshotEntries, c.Vnodes = 10, 1 })
 	cl.start(cl.add())
@@ -753,7 +740,6 @@ func TestJoinBySnapshot(t *testing.T) {
 	cl.agree(topics)
 }
 
-// TestMutualTLS runs the Raft port with certificates; a broker without one is not heard.
 func TestMutualTLS(t *testing.T) {
 	cl := newCluster(t)
 	cl.tls = certificates(t)
@@ -808,7 +794,6 @@ func certificates(t *testing.T) rafttransport.Security {
 	return source
 }
 
-// TestPolicyAndLevel changes what is cluster-wide from a broker that does not lead.
 func TestPolicyAndLevel(t *testing.T) {
 	inv.Covers(t, "INV-M10", "INV-M12")
 	cl := three(t)
@@ -900,7 +885,6 @@ func namedPolicies(t *testing.T, cl *cluster) {
 	}
 }
 
-// TestRemovedWhileRunning: a broker that is taken out stops by itself, for good.
 func TestRemovedWhileRunning(t *testing.T) {
 	cl := three(t)
 	cl.start(cl.add())
@@ -927,8 +911,6 @@ func TestRemovedWhileRunning(t *testing.T) {
 	cl.nodes[1].create("after")
 }
 
-// TestShrinkWhileRead: a group that is left with one voter goes on to tell its followers everything, also if somebody was reading when the last other voter
-// was taken out.
 func TestShrinkWhileRead(t *testing.T) {
 	inv.Covers(t, "INV-M14")
 	cl := three(t)
@@ -973,7 +955,6 @@ func (p *peer) openAlone(t *testing.T) (*ControlPlane, error) {
 	return cp, err
 }
 
-// TestJoinIsCutOff kills a broker at several moments of its joining; it goes on where it was.
 func TestJoinIsCutOff(t *testing.T) {
 	cl := newCluster(t)
 	cl.start(cl.add())

@@ -620,7 +620,6 @@ func TestCloseUnderLoad(t *testing.T) {
 	}
 }
 
-// TestImportWithALongHistory: a topic comes back that was split and merged as often as one can be, though all of its ranges come in one command.
 func TestImportWithALongHistory(t *testing.T) {
 	n := newNode(t)
 	c := n.start()

@@ -36,8 +36,7 @@ func fill(t *testing.T, path string) {
 	}
 }
 
-// TestFullDisk: others fill the disk of the Raft log to the last byte. Nothing new is made, all else goes on, on the space that was kept; when that is used up
-// too, the log stands still, and what is known can be read. With space again it goes on where it was, and a start on the full disk works.
+// Creations are rejected while other writes use the reserve. Once that is exhausted, the log blocks and reads continue.
 func TestFullDisk(t *testing.T) {
 	inv.Covers(t, "INV-R7", "INV-R15")
 	disk := t.TempDir()

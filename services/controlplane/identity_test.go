@@ -22,7 +22,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestAnotherPortAndHostName restarts a folder as another container would find it: other address, other port, other host name.
 func TestAnotherPortAndHostName(t *testing.T) {
 	n := newNode(t)
 	n.cfg.RaftAddress = "127.0.0.1:0"
@@ -164,7 +163,6 @@ func TestRolledBackOrClonedDiskIsRefused(t *testing.T) {
 	}
 }
 
-// TestOneOfAFolderAndItsCopyIsRegistered: both ask a member, with one boot and one journal, before they open anything.
 func TestOneOfAFolderAndItsCopyIsRegistered(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	c := newNode(t).start()
@@ -317,7 +315,7 @@ func TestPortInUse(t *testing.T) {
 	n.start()
 }
 
-// TestEveryElectionTimeoutStarts: the library refuses calls that are shorter than its tick.
+// Dragonboat rejects timeouts that are shorter than its tick.
 func TestEveryElectionTimeoutStarts(t *testing.T) {
 	for d := 100 * time.Millisecond; d <= time.Minute; d += 50 * time.Millisecond {
 		tick, n := raft.Ticks(d)
@@ -330,7 +328,7 @@ func TestEveryElectionTimeoutStarts(t *testing.T) {
 	n.create(n.start(), "orders")
 }
 
-// TestUnusualAddresses: what the Raft library's own transport does not take works; what nobody can listen at is told as that, and not as a fault of the folder.
+// Addresses that dragonboat's transport rejects must work, and listen errors must not blame the directory.
 func TestUnusualAddresses(t *testing.T) {
 	n := newNode(t)
 	n.cfg.RaftAddress, n.cfg.RaftAdvertise = "[::1]:0", "my_host.example:4043"
@@ -365,7 +363,6 @@ func TestConfigValidate(t *testing.T) {
 	}
 }
 
-// TestDamagedRaftFolderIsRefused: the library panics over some of this; the process must not.
 func TestDamagedRaftFolderIsRefused(t *testing.T) {
 	n := newNode(t)
 	c := n.start()
@@ -396,7 +393,6 @@ func TestDamagedRaftFolderIsRefused(t *testing.T) {
 	_ = c.Close()
 }
 
-// TestLibrarysRecordCutOff: a kill of the first start may leave the file cut off in which the library says what the folder was opened with. The next start writes it again.
 func TestLibrarysRecordCutOff(t *testing.T) {
 	n := newNode(t)
 	c := n.start()

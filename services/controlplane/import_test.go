@@ -10,7 +10,7 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 )
 
-// TestGroupsOfAnImport: they come with their topic, however many there are. In a cluster whose level has none, the topic comes alone, and who imports it is told.
+// Below the required feature level, the topic is imported without them and the caller is told.
 func TestGroupsOfAnImport(t *testing.T) {
 	n := newNode(t)
 	n.deps.Level = storage.FirstLevel

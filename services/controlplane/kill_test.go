@@ -38,8 +38,7 @@ func victim(dir string, boot storage.Boot) error {
 	}
 }
 
-// TestKilledAtAnyTime kills a process over and over, during the founding of its cluster and while it creates topics. Each next
-// start must come up with one and the same cluster, and with every topic whose creation was answered.
+// Kills happen during bootstrap and topic creation. The cluster ID must never change.
 func TestKilledAtAnyTime(t *testing.T) {
 	if dir := os.Getenv("MALACHI_TEST_VICTIM"); dir != "" {
 		boot, err := strconv.ParseUint(os.Getenv("MALACHI_TEST_BOOT"), 10, 64)

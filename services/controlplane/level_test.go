@@ -13,8 +13,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestWayBackUntilTheLevelIsRaised: a folder that a newer build has used in a cluster of the first level opens with a build of that level. Once the level was raised it is
-// refused unchanged.
 func TestWayBackUntilTheLevelIsRaised(t *testing.T) {
 	inv.Covers(t, "INV-M10", "INV-O8")
 	n := newNode(t)
@@ -74,7 +72,6 @@ func TestWayBackUntilTheLevelIsRaised(t *testing.T) {
 	}
 }
 
-// TestPreviewRefusesWhatALowerLevelLacks: as the update would.
 func TestPreviewRefusesWhatALowerLevelLacks(t *testing.T) {
 	n := newNode(t)
 	n.deps.Level = storage.FirstLevel

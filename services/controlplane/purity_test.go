@@ -104,7 +104,7 @@ func f() { go f(); _ = time.Now(); _ = os.Getpid(); _ = rand.Int(); _ = make(cha
 	}
 }
 
-// TestOnlyTheControlPlaneImportsTheRaftLibrary also holds the module graph to the one Pebble that the library was built for.
+// Also checks that Pebble is pinned to the version that dragonboat requires.
 func TestOnlyTheControlPlaneImportsTheRaftLibrary(t *testing.T) {
 	out, err := exec.CommandContext(t.Context(), "go", "list", "-m", "all").CombinedOutput()
 	if err != nil {

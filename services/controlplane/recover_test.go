@@ -29,7 +29,6 @@ func markRebuilt(r recovery.Report) (recovery.Metadata, error) {
 	return recovery.Metadata{Root: &st}, nil
 }
 
-// TestRecover: of three brokers two lose their disks. The third keeps every command that it held, goes on alone, and takes in others.
 func TestRecover(t *testing.T) {
 	inv.Covers(t, "INV-M14")
 	cl := three(t)
@@ -92,7 +91,6 @@ func TestRecover(t *testing.T) {
 	}
 }
 
-// TestRecoverFromAFollower: all who voted have lost their disks, and two that followed are left.
 func TestRecoverFromAFollower(t *testing.T) {
 	inv.Covers(t, "INV-M14")
 	cl := newCluster(t)
@@ -138,7 +136,7 @@ func TestRecoverFromAFollower(t *testing.T) {
 	cl.agree(topics)
 }
 
-// TestRecoverAtLevelOne: the lost brokers have run an older build only, so the cluster could not rise while they were on record.
+// The lost brokers ran an older version, which held the feature level back.
 func TestRecoverAtLevelOne(t *testing.T) {
 	cl := newCluster(t)
 	cl.level = storage.FirstLevel

@@ -48,8 +48,6 @@ func (m vnodeMachine) apply(entry []byte) ([]byte, bool, error) {
 }
 func (m vnodeMachine) snapshot(w io.Writer) error { return m.View().WriteSnapshot(w) }
 
-// TestReleasedLogs replays the logs of released builds: after each entry this build has the state and the answer that they had, also where it begins with one of
-// their snapshots.
 func TestReleasedLogs(t *testing.T) {
 	inv.Covers(t, "INV-O8", "INV-M1", "INV-M17")
 	for name, c := range map[string]struct {

@@ -24,7 +24,6 @@ func (p *peer) moved() {
 	p.cfg.Dir = to
 }
 
-// TestMovedFolderSendsSnapshots: a broker whose folder was moved brings newcomers what only its snapshots have.
 func TestMovedFolderSendsSnapshots(t *testing.T) {
 	inv.Covers(t, "INV-M15")
 	cl := newCluster(t).everywhere(func(c *Config) { c.SnapshotEntries, c.Vnodes = 30, 1 })
@@ -43,7 +42,6 @@ func TestMovedFolderSendsSnapshots(t *testing.T) {
 	cl.agree(topics)
 }
 
-// TestRecoverAMovedFolder: the disk of the broker that was left was put into another machine.
 func TestRecoverAMovedFolder(t *testing.T) {
 	cl := newCluster(t).everywhere(func(c *Config) { c.SnapshotEntries, c.Vnodes = 30, 1 })
 	for range 3 {
@@ -70,7 +68,6 @@ func TestRecoverAMovedFolder(t *testing.T) {
 	cl.agree(topics)
 }
 
-// TestRecoverAQuietFolder: nothing has happened in the groups since their last snapshot, which a start after a move has made.
 func TestRecoverAQuietFolder(t *testing.T) {
 	cl := newCluster(t).everywhere(func(c *Config) { c.SnapshotEntries, c.Vnodes = 30, 1 })
 	for range 3 {
@@ -99,7 +96,6 @@ func TestRecoverAQuietFolder(t *testing.T) {
 	}
 }
 
-// TestForeignFoldersStay: what else lies in the Raft directory, such as lost+found of a volume or somebody's photos, is left alone, whatever it looks like.
 func TestForeignFoldersStay(t *testing.T) {
 	inv.Covers(t, "INV-R16")
 	n := newNode(t)

@@ -12,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// TestFirstSegmentIsOpenedWithTheTopic: a broker that serves opens it before anybody writes; one that a person develops with waits for the first produce.
+// In development mode, it is opened by the first produce instead.
 func TestFirstSegmentIsOpenedWithTheTopic(t *testing.T) {
 	for _, eager := range []bool{false, true} {
 		bubble(t, func(t *testing.T) {
@@ -34,7 +34,7 @@ func TestFirstSegmentIsOpenedWithTheTopic(t *testing.T) {
 	}
 }
 
-// TestNextSegmentIsOpenedOnce: a write that wants the next segment while the pass that made it has it opened waits for that, and does not have it closed again.
+// A write that arrives while the next segment is opening waits instead of sealing it.
 func TestNextSegmentIsOpenedOnce(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)

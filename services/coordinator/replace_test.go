@@ -15,7 +15,7 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// TestSplitAndMergeWithRecords: the segments that are open end where their copies say, and the new ranges have a head each when the answer comes.
+// Open segments are sealed, and each new range has an open segment when the call returns.
 func TestSplitAndMergeWithRecords(t *testing.T) {
 	inv.Covers(t, "INV-C6", "INV-S4")
 	synctest.Test(t, func(t *testing.T) {
@@ -53,7 +53,7 @@ func TestSplitAndMergeWithRecords(t *testing.T) {
 	})
 }
 
-// TestWritersWaitForASplit: a writer whose batch comes back while a range is split gets no next segment of that range, which would undo the split.
+// Opening another segment of the old range would undo the split.
 func TestWritersWaitForASplit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -80,7 +80,6 @@ func TestWritersWaitForASplit(t *testing.T) {
 	})
 }
 
-// TestRefusedSplitClosesNothing: what stands against a split is told before the range's segment is closed.
 func TestRefusedSplitClosesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -98,7 +97,6 @@ func TestRefusedSplitClosesNothing(t *testing.T) {
 	})
 }
 
-// TestCoordinatorThatStopsAnswering: a call to it ends when the topic has another one.
 func TestCoordinatorThatStopsAnswering(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	synctest.Test(t, func(t *testing.T) {
@@ -115,7 +113,6 @@ func TestCoordinatorThatStopsAnswering(t *testing.T) {
 	})
 }
 
-// TestSplitWithoutItsPolicy: where the topic's policy was deleted, new ranges are opened like the one that they follow.
 func TestSplitWithoutItsPolicy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -135,7 +132,6 @@ func TestSplitWithoutItsPolicy(t *testing.T) {
 	})
 }
 
-// TestMergeThatFindsOneHalf: a half whose segment cannot be closed does not keep the other one from its records: that one goes on alone.
 func TestMergeThatFindsOneHalf(t *testing.T) {
 	inv.Covers(t, "INV-S18")
 	synctest.Test(t, func(t *testing.T) {

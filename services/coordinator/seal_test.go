@@ -48,8 +48,7 @@ func ended(t *testing.T, done <-chan error) {
 	}
 }
 
-// TestPassOverThree: with one broker that does not answer, the pass takes the highest end of the two others, brings it onto both, records it
-// with its holder's bytes and digest, and opens the next segment, which the silent broker does not head.
+// With one of three brokers unreachable, the other two are brought to the same end and one of them becomes the next primary.
 func TestPassOverThree(t *testing.T) {
 	inv.Covers(t, "INV-S3", "INV-S12")
 	bubble(t, func(t *testing.T) {
@@ -82,7 +81,6 @@ func TestPassOverThree(t *testing.T) {
 	})
 }
 
-// TestPassLeavesThePrimaryThatServes: whoever suspects the primary, if it answers that it serves, nobody is fenced.
 func TestPassLeavesThePrimaryThatServes(t *testing.T) {
 	inv.Covers(t, "INV-S7")
 	bubble(t, func(t *testing.T) {
@@ -106,7 +104,6 @@ func TestPassLeavesThePrimaryThatServes(t *testing.T) {
 	})
 }
 
-// TestDamagedVoteFillsNoQuorum: of three, one is silent and one damaged: one vote is not enough. That the silent one is back ends it.
 func TestDamagedVoteFillsNoQuorum(t *testing.T) {
 	inv.Covers(t, "INV-S17")
 	for _, fault := range []error{storage.ErrDamaged, storage.ErrStorageFailed} {
@@ -138,8 +135,6 @@ func TestDamagedVoteFillsNoQuorum(t *testing.T) {
 	}
 }
 
-// TestBlockedRangeIsToldAndComesBack: a range without its quorum says what it waits for, to everybody who asks, and fences nobody; when the quorum is
-// back, it goes on by itself.
 func TestBlockedRangeIsToldAndComesBack(t *testing.T) {
 	inv.Covers(t, "INV-S11", "INV-S6")
 	bubble(t, func(t *testing.T) {
@@ -172,8 +167,6 @@ func TestBlockedRangeIsToldAndComesBack(t *testing.T) {
 	})
 }
 
-// TestPassEndsWhenARacerWasFirst: while this pass is blocked, another coordinator's closes the segment. Its replicas vote no more, and the range is not
-// blocked by that.
 func TestPassEndsWhenARacerWasFirst(t *testing.T) {
 	inv.Covers(t, "INV-S11")
 	bubble(t, func(t *testing.T) {
@@ -204,7 +197,6 @@ func TestPassEndsWhenARacerWasFirst(t *testing.T) {
 	})
 }
 
-// TestWhoWaitsForABlockedRangeIsTold: a produce that needs the range's next segment fails with what the range waits for.
 func TestWhoWaitsForABlockedRangeIsTold(t *testing.T) {
 	inv.Covers(t, "INV-S11")
 	bubble(t, func(t *testing.T) {
@@ -231,8 +223,6 @@ func TestWhoWaitsForABlockedRangeIsTold(t *testing.T) {
 	})
 }
 
-// TestFewerThanTheQuorumWaitForMore: where one answer is enough to seal, but fewer than q are there, the pass waits for more, and says so, before it goes
-// on alone.
 func TestFewerThanTheQuorumWaitForMore(t *testing.T) {
 	inv.Covers(t, "INV-S12")
 	for _, comesBack := range []bool{false, true} {
@@ -267,7 +257,7 @@ func TestFewerThanTheQuorumWaitForMore(t *testing.T) {
 	}
 }
 
-// TestHangingFenceIsNotWaitedFor: the primary's disk hangs, and its fence does not return. Two votes of three are enough, and the range is not held up by the third.
+// Two of three votes are enough when the primary's disk hangs.
 func TestHangingFenceIsNotWaitedFor(t *testing.T) {
 	inv.Covers(t, "INV-S12")
 	bubble(t, func(t *testing.T) {
@@ -289,8 +279,7 @@ func TestHangingFenceIsNotWaitedFor(t *testing.T) {
 	})
 }
 
-// TestThinSealAcknowledgesNothing: where one of two replicas that both had to hold an acknowledgement closes the segment alone, appends that still wait for their
-// quorum there are not acknowledged by the recorded end; where both hold it, they are.
+// Pending appends are acknowledged by a seal only if a write quorum holds the sealed end.
 func TestThinSealAcknowledgesNothing(t *testing.T) {
 	inv.Covers(t, "INV-D1")
 	for _, alone := range []bool{false, true} {
@@ -310,7 +299,6 @@ func TestThinSealAcknowledgesNothing(t *testing.T) {
 	}
 }
 
-// TestAbandonedSegmentRefusesWhatWaits: a segment is closed without a record while its primary, cut off, waits for a quorum. What waits there is told that it is not in.
 func TestAbandonedSegmentRefusesWhatWaits(t *testing.T) {
 	inv.Covers(t, "INV-M12")
 	bubble(t, func(t *testing.T) {
@@ -336,7 +324,6 @@ func TestAbandonedSegmentRefusesWhatWaits(t *testing.T) {
 	})
 }
 
-// TestOnlyTheCoordinatorRunsAPass: one that is asked for a pass over a topic that another broker coordinates says so, and fences nobody.
 func TestOnlyTheCoordinatorRunsAPass(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -360,7 +347,6 @@ func TestOnlyTheCoordinatorRunsAPass(t *testing.T) {
 	})
 }
 
-// TestMinReplicas: a segment is opened on fewer brokers than the policy demands at least neither at first nor in place of one that serves.
 func TestMinReplicas(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -383,7 +369,6 @@ func TestMinReplicas(t *testing.T) {
 	})
 }
 
-// TestHolderThatCannotShipLosesItsVote: the end is then that of the others, if they are enough.
 func TestHolderThatCannotShipLosesItsVote(t *testing.T) {
 	inv.Covers(t, "INV-S12", "INV-R4")
 	bubble(t, func(t *testing.T) {
@@ -428,8 +413,7 @@ func headed(t *testing.T, w *world, by storage.BrokerID) *metadata.Topic {
 	return nil
 }
 
-// TestNextHeadAvoidsWhoFailed: a broker that did not answer, whose disk failed, or which asked for the pass for want of a quorum or because it stops, is not
-// in the next set while others can be, and never heads it; half a minute later it may be again.
+// For 30 seconds, such a broker is never the primary, and is a follower only if there is no alternative.
 func TestNextHeadAvoidsWhoFailed(t *testing.T) {
 	inv.Covers(t, "INV-S10")
 	faults := map[string]func(w *world, c *Coordinator, seg *metadata.Segment) replication.Reason{
@@ -481,8 +465,7 @@ func TestNextHeadAvoidsWhoFailed(t *testing.T) {
 	}
 }
 
-// TestOpenThatIsNotConfirmedIsPlacedElsewhere: a follower that is told to open and does not answer costs the segment nothing; a set of which too few
-// confirm is closed, and the next one is headed by another broker.
+// One unresponsive follower is tolerated.
 func TestOpenThatIsNotConfirmedIsPlacedElsewhere(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
@@ -512,7 +495,7 @@ func TestOpenThatIsNotConfirmedIsPlacedElsewhere(t *testing.T) {
 	})
 }
 
-// TestRangeOfAnUnresolvedPolicyGoesOn: its next segment is opened like its last one; the first one of a range is refused, and the range says why.
+// A range with no earlier segment is blocked instead.
 func TestRangeOfAnUnresolvedPolicyGoesOn(t *testing.T) {
 	inv.Covers(t, "INV-O2")
 	bubble(t, func(t *testing.T) {
@@ -541,7 +524,6 @@ func TestRangeOfAnUnresolvedPolicyGoesOn(t *testing.T) {
 	})
 }
 
-// TestRangeIsBlockedByWhatIsSoNow: nobody has written to it since its policy was mended and since there are enough brokers.
 func TestRangeIsBlockedByWhatIsSoNow(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -568,7 +550,6 @@ func TestRangeIsBlockedByWhatIsSoNow(t *testing.T) {
 	})
 }
 
-// TestReasonsReadAlike: why a segment was closed has the same word in its record as in the log.
 func TestReasonsReadAlike(t *testing.T) {
 	for why, recorded := range sealReasons {
 		if recorded.String() != string(why) {
@@ -580,8 +561,7 @@ func TestReasonsReadAlike(t *testing.T) {
 	}
 }
 
-// TestOpenSegmentIsGivenUpOnlyWithoutItsBrokers: an open segment is closed short of its votes only if an operator has decommissioned the brokers that do not
-// answer; then it ends where the others end, no offset beyond is given again, and the range takes appends again.
+// Offsets that may have been lost are never reused.
 func TestOpenSegmentIsGivenUpOnlyWithoutItsBrokers(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-S5")
 	bubble(t, func(t *testing.T) {
@@ -632,8 +612,6 @@ func TestOpenSegmentIsGivenUpOnlyWithoutItsBrokers(t *testing.T) {
 	})
 }
 
-// TestDisksThatWereGivenUpBlockNothing: after the recovery of a cluster, each open segment that only lost disks could close ends where what is left ends, without
-// a further word. One that the others can close is closed as ever.
 func TestDisksThatWereGivenUpBlockNothing(t *testing.T) {
 	inv.Covers(t, "INV-R5")
 	bubble(t, func(t *testing.T) {

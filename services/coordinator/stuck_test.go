@@ -29,7 +29,6 @@ func (w *world) all(f func(b *fakecluster.Broker)) {
 	})
 }
 
-// TestBlockedRangesHoldUpNoOthers: however many wait for brokers that are gone, one that can be closed is closed at once.
 func TestBlockedRangesHoldUpNoOthers(t *testing.T) {
 	inv.Covers(t, "INV-S18")
 	bubble(t, func(t *testing.T) {
@@ -53,7 +52,7 @@ func TestBlockedRangesHoldUpNoOthers(t *testing.T) {
 	})
 }
 
-// TestPassWithoutARecordIsTakenUp: whoever fenced the replicas has died, or had no answer to its seal. Nobody writes.
+// The coordinator fenced the replicas but never committed the seal, and no client is writing.
 func TestPassWithoutARecordIsTakenUp(t *testing.T) {
 	inv.Covers(t, "INV-S18")
 	for _, primary := range []storage.BrokerID{brokerA, brokerB} {
@@ -104,7 +103,7 @@ func heads(t *testing.T, w *world, c *Coordinator, topics []*metadata.Topic) {
 	}
 }
 
-// TestSlowDisksOpenEachSegmentOnce: what is not confirmed in time is not opened again elsewhere, where it would take as long.
+// Opening elsewhere after a timeout would be just as slow.
 func TestSlowDisksOpenEachSegmentOnce(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -123,7 +122,6 @@ func TestSlowDisksOpenEachSegmentOnce(t *testing.T) {
 	})
 }
 
-// TestFullDisksAreToldAsFull: and leave one open segment, which is served once there is room.
 func TestFullDisksAreToldAsFull(t *testing.T) {
 	inv.Covers(t, "INV-R7")
 	bubble(t, func(t *testing.T) {
@@ -145,7 +143,6 @@ func TestFullDisksAreToldAsFull(t *testing.T) {
 	})
 }
 
-// TestFailedStorageCountsForNothing: a broker that answers, and whose storage has failed, heads nothing, gets nothing, and holds no copy that counts.
 func TestFailedStorageCountsForNothing(t *testing.T) {
 	inv.Covers(t, "INV-S19")
 	bubble(t, func(t *testing.T) {
@@ -169,7 +166,6 @@ func TestFailedStorageCountsForNothing(t *testing.T) {
 	})
 }
 
-// TestFullHeadIsPassedBy: where another broker has room, and only there.
 func TestFullHeadIsPassedBy(t *testing.T) {
 	inv.Covers(t, "INV-S19", "INV-R7")
 	bubble(t, func(t *testing.T) {
@@ -193,8 +189,6 @@ func TestFullHeadIsPassedBy(t *testing.T) {
 	})
 }
 
-// TestPassThatEndsAnywhereIsTakenUp: a coordinator's call is cancelled at each call and command of a pass in turn. Nobody writes, and no replica stays fenced
-// under an open record.
 func TestPassThatEndsAnywhereIsTakenUp(t *testing.T) {
 	inv.Covers(t, "INV-S18")
 	for _, why := range []replication.Reason{replication.ReasonSize, replication.ReasonPrimaryGone} {
@@ -229,7 +223,6 @@ func TestPassThatEndsAnywhereIsTakenUp(t *testing.T) {
 	}
 }
 
-// TestDeletedTopicWaitsQuietly: what a broker that is away holds of a deleted topic is told of once a minute, and removed once it is back.
 func TestDeletedTopicWaitsQuietly(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)

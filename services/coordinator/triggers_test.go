@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// TestWhatIsDueForAPass: a segment that cannot be served is closed in any case, one that serves only for a better one.
+// An unusable segment is always sealed. A working one is sealed only for a better placement.
 func TestWhatIsDueForAPass(t *testing.T) {
 	type brokers = map[storage.BrokerID]placement.Broker
 	a, b, c, d := placement.Broker{ID: brokerA}, placement.Broker{ID: brokerB}, placement.Broker{ID: brokerC}, placement.Broker{ID: brokerD}
@@ -79,8 +79,7 @@ func flap(w *world, c *Coordinator, r *metadata.Range, every time.Duration) (rol
 	return rolls
 }
 
-// TestFlappingBrokerMovesNothing: a set that is too small is rolled once enough brokers have been there for a while, not each time that one shows up, and not
-// again within ten minutes.
+// An undersized replica set rolls only once brokers are stable, and at most every ten minutes.
 func TestFlappingBrokerMovesNothing(t *testing.T) {
 	inv.Covers(t, "INV-M8")
 	bubble(t, func(t *testing.T) {
@@ -107,7 +106,6 @@ func TestFlappingBrokerMovesNothing(t *testing.T) {
 	})
 }
 
-// TestActivatedBrokerIsUsedAtOnce: that is an operator's order, too. Sets that a drain has left too small are rolled when it ends, each time.
 func TestActivatedBrokerIsUsedAtOnce(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -136,7 +134,6 @@ func TestActivatedBrokerIsUsedAtOnce(t *testing.T) {
 	})
 }
 
-// TestPolicyChangeRollsAtOnce: that is an order, not a broker that comes and goes.
 func TestPolicyChangeRollsAtOnce(t *testing.T) {
 	inv.Covers(t, "INV-D11")
 	bubble(t, func(t *testing.T) {
@@ -162,7 +159,6 @@ func TestPolicyChangeRollsAtOnce(t *testing.T) {
 	})
 }
 
-// TestRun: the loops find by themselves that a primary has restarted, that its range is blocked, and that it is not any more; they end when told.
 func TestRun(t *testing.T) {
 	inv.Covers(t, "INV-S16", "INV-S11")
 	bubble(t, func(t *testing.T) {

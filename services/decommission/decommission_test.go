@@ -35,8 +35,7 @@ func viewAfter(t *testing.T, on []storage.BrokerID, more ...metadata.Command) *m
 	return m.View()
 }
 
-// TestBrokerIsRemovedOnlyByWhatIsRead: a decommissioning broker leaves, for ever, only if every metadata group was read anew and nothing names it. A group that
-// cannot be read counts as one that may: removing on an old view has lost acknowledged data.
+// Removing a broker based on stale metadata has lost acknowledged data before.
 func TestBrokerIsRemovedOnlyByWhatIsRead(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-R1")
 	const leaver = 0xc
@@ -55,7 +54,6 @@ func TestBrokerIsRemovedOnlyByWhatIsRead(t *testing.T) {
 	}
 }
 
-// A copy that no other broker can take is told as such: it would be waited for in vain.
 func TestCopiesWithoutAnotherPlaceAreCounted(t *testing.T) {
 	const leaver = 0xc
 	uid := storage.TopicUID{1}
@@ -82,7 +80,6 @@ func TestCopiesWithoutAnotherPlaceAreCounted(t *testing.T) {
 	}
 }
 
-// Whoever looks at a broker that leaves is told what that waits for until it has left.
 func TestLeavingBrokersSayWhatTheyWaitFor(t *testing.T) {
 	for _, c := range []struct {
 		state root.BrokerState

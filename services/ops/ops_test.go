@@ -6,7 +6,6 @@ import (
 	"testing"
 )
 
-// TestProfilesAreForThisMachine: they show what is in memory, so others get them only where the configuration says so.
 func TestProfilesAreForThisMachine(t *testing.T) {
 	for _, c := range []struct {
 		from string

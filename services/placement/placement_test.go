@@ -69,7 +69,6 @@ func fit(brokers []Broker) []Broker {
 	return slices.DeleteFunc(slices.Clone(brokers), func(b Broker) bool { return !b.Fit() })
 }
 
-// TestChoiceKeepsTheRules draws brokers and rules and looks at every choice.
 func TestChoiceKeepsTheRules(t *testing.T) {
 	inv.Covers(t, "INV-M8")
 	rapid.Check(t, func(t *rapid.T) {
@@ -139,7 +138,6 @@ func spread(t *rapid.T, good []Broker, got []storage.BrokerID) {
 	}
 }
 
-// TestOneMoreBrokerMovesLittle adds a broker: a choice stays, or takes the new one in the place of one.
 func TestOneMoreBrokerMovesLittle(t *testing.T) {
 	inv.Covers(t, "INV-M8")
 	rapid.Check(t, func(t *rapid.T) {
@@ -268,7 +266,6 @@ func TestTooFewAndBadArguments(t *testing.T) {
 	}
 }
 
-// TestDrainingAndAbsentAreNotChosen is TestChoiceKeepsTheRules for the one rule, by hand.
 func TestDrainingAndAbsentAreNotChosen(t *testing.T) {
 	inv.Covers(t, "INV-M8")
 	states := map[string]func(*Broker){

@@ -18,7 +18,6 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// TestBlockedRangeHoldsUpNoOther: what is for other ranges is written at once, wherever it stands in the request, and is told as written.
 func TestBlockedRangeHoldsUpNoOther(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	for name, refuse := range map[string]error{"it has no segment": nil, "its segment is fenced": storage.ErrFenced, "its primary serves nothing": storage.ErrStaleRoute} {
@@ -171,7 +170,6 @@ func (s *sea) storm() {
 	})
 }
 
-// TestOrderInHeavyWeather: whatever becomes of segments and ranges while a request is under way, each of its records is in the log once, and those of a key in its order.
 func TestOrderInHeavyWeather(t *testing.T) {
 	inv.Covers(t, "INV-C5", "INV-P9")
 	for seed := range uint64(400) {

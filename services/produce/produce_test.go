@@ -208,7 +208,6 @@ func (w *world) takes(a appending) {
 // later calls f when time has passed: in a bubble of synctest it costs none.
 func later(d time.Duration, f func()) { time.AfterFunc(d, f) }
 
-// TestOrderInsideARequest: batches of one range are appended in the request's order, whenever their head refuses them and in whatever way.
 func TestOrderInsideARequest(t *testing.T) {
 	inv.Covers(t, "INV-C5")
 	cases := map[string]func(w *world) func(appending) error{
@@ -327,7 +326,7 @@ func TestOrderInsideARequest(t *testing.T) {
 	}
 }
 
-// TestWhatIsKnownOfAnAppend: a refusal is told as one, and what may be in the log is named unknown; the call itself fails only if nothing was tried.
+// The call itself fails only if no append was attempted.
 func TestWhatIsKnownOfAnAppend(t *testing.T) {
 	inv.Covers(t, "INV-M12")
 	at := func(d time.Duration, err error) func(*world, appending) error {
@@ -395,7 +394,7 @@ func TestWhatIsKnownOfAnAppend(t *testing.T) {
 	}
 }
 
-// TestUnknownIsNeverTriedAgain: without a producer id a second try could make a second copy.
+// Without a producer ID, a retry could duplicate records.
 func TestUnknownIsNeverTriedAgain(t *testing.T) {
 	inv.Covers(t, "INV-M12")
 	synctest.Test(t, func(t *testing.T) {
@@ -416,7 +415,6 @@ func TestUnknownIsNeverTriedAgain(t *testing.T) {
 	})
 }
 
-// TestCallersDeadline: the caller's own, if it is nearer, ends the call with the outcome named unknown.
 func TestCallersDeadline(t *testing.T) {
 	inv.Covers(t, "INV-C10")
 	synctest.Test(t, func(t *testing.T) {
@@ -438,7 +436,6 @@ func TestCallersDeadline(t *testing.T) {
 	})
 }
 
-// TestBehindASlowPrimary: what was not sent because a primary elsewhere has not answered for the batch before says so, and is not in.
 func TestBehindASlowPrimary(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, 1)
@@ -456,8 +453,6 @@ func TestBehindASlowPrimary(t *testing.T) {
 	})
 }
 
-// TestBlockedRangeSaysSo: while a range's segment takes nothing and no other one is opened (its metadata has no quorum), the caller hears that the range is blocked and
-// by what, not that it should look for another route. Nothing is in.
 func TestBlockedRangeSaysSo(t *testing.T) {
 	inv.Covers(t, "INV-S11")
 	full := fmt.Errorf("it has twice its size: %w", storage.ErrFenced)
@@ -489,8 +484,6 @@ func TestBlockedRangeSaysSo(t *testing.T) {
 	}
 }
 
-// TestPartlyRefused: of a batch that straddles ranges one part is refused, and the other is in, or may be: what is known of the whole is "unknown", and of each part what became
-// of it.
 func TestPartlyRefused(t *testing.T) {
 	inv.Covers(t, "INV-M12")
 	for name, c := range map[string]struct {
@@ -549,7 +542,7 @@ func (w *world) split(id storage.RangeID) {
 	}
 }
 
-// TestOrderAcrossASplit: what is sent to a new range waits for what is on its way to the one before it.
+// Appends to a child range wait for in-flight appends to its parent.
 func TestOrderAcrossASplit(t *testing.T) {
 	inv.Covers(t, "INV-C5", "INV-P9")
 	synctest.Test(t, func(t *testing.T) {
@@ -574,7 +567,6 @@ func TestOrderAcrossASplit(t *testing.T) {
 	})
 }
 
-// TestPartIsCutAgain: a part whose range was split on its way is cut once more. The batch is written when all of its parts are.
 func TestPartIsCutAgain(t *testing.T) {
 	inv.Covers(t, "INV-P6", "INV-P9")
 	to := &metadata.Segment{}
@@ -607,7 +599,6 @@ func TestPartIsCutAgain(t *testing.T) {
 	}
 }
 
-// TestBadRequestsAppendNothing: what is wrong with one batch is told before any is appended.
 func TestBadRequestsAppendNothing(t *testing.T) {
 	w := newWorld(t, 1)
 	w.append = func(a appending) error {
@@ -644,8 +635,7 @@ func TestBadRequestsAppendNothing(t *testing.T) {
 	}
 }
 
-// TestUnknownRecordsFailTheCall: a program that sends records may look at nothing but whether the call succeeded. One that sends batches has an id to send them
-// again under, and gets a result for each.
+// Callers that send records may check only the call's status. Callers that send batches get a result for each.
 func TestUnknownRecordsFailTheCall(t *testing.T) {
 	inv.Covers(t, "INV-D1")
 	for name, test := range map[string]struct {
@@ -699,7 +689,6 @@ func (k *knows) Append(_ *metadata.Segment, b []byte, done func(wire.Appended, e
 	return nil
 }
 
-// TestPartlyKnownBatch: of a batch that is sent again a part is in the log. Only the rest is appended, and all of it is acknowledged; sent once more, it is a duplicate.
 func TestPartlyKnownBatch(t *testing.T) {
 	inv.Covers(t, "INV-P6", "INV-P7", "INV-P9")
 	for _, later := range []bool{false, true} {

@@ -12,7 +12,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestWhatHoldingsMean: data count as lost only if everybody was asked, and nobody holds them.
 func TestWhatHoldingsMean(t *testing.T) {
 	inv.Covers(t, "INV-R13")
 	whole, other, short := holds(10, 1000, 77), holds(10, 1000, 78), holds(6, 600, 6)

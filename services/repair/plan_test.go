@@ -27,7 +27,6 @@ func (w *world) step(c *Service, id storage.SegmentID) *metadata.UpdateReplicas 
 	return cmd
 }
 
-// TestCopyIsMadeBeforeOneIsDropped: the copy of a broker that leaves goes only after another was recorded as coming, made, proved and confirmed.
 func TestCopyIsMadeBeforeOneIsDropped(t *testing.T) {
 	inv.Covers(t, "INV-R1")
 	leaves := map[string]func(w *world){
@@ -101,8 +100,7 @@ func (w *world) steps(id storage.SegmentID) []storage.BrokerID {
 	return nil
 }
 
-// TestSealedCopiesFollowThePolicy: a raised replication factor reaches what was sealed before, a lowered one too, and copies go only while as many others as are
-// wanted are read and found whole: that a broker is on record as holding one does not say that it does.
+// A replica is dropped only after enough others were read and verified.
 func TestSealedCopiesFollowThePolicy(t *testing.T) {
 	inv.Covers(t, "INV-R1", "INV-R5")
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
@@ -143,8 +141,7 @@ func TestSealedCopiesFollowThePolicy(t *testing.T) {
 	}
 }
 
-// TestEvictedSegmentIsNotHealedBack: of a segment that was evicted no copy is made again, also where the policy wants more than ever. Who holds one lets go by
-// itself; it is taken off the record of a broker that is away only by who sees the object.
+// An offline broker's replica is dropped only by a broker that can see the object.
 func TestEvictedSegmentIsNotHealedBack(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
@@ -171,7 +168,6 @@ func TestEvictedSegmentIsNotHealedBack(t *testing.T) {
 	}
 }
 
-// TestCopyWithoutAPlaceToGoStays: with nobody to take another copy, the one of a broker that leaves is kept; a short absence is no reason at all.
 func TestCopyWithoutAPlaceToGoStays(t *testing.T) {
 	inv.Covers(t, "INV-R1", "INV-R5")
 	w := newWorld(t, brokerA, brokerB, brokerC)
@@ -190,7 +186,6 @@ func TestCopyWithoutAPlaceToGoStays(t *testing.T) {
 	}
 }
 
-// TestTargetThatLeavesIsGivenUp: a copy that will never come is taken off the record, and made elsewhere.
 func TestTargetThatLeavesIsGivenUp(t *testing.T) {
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD, 0xe5)
 	c := w.service()
@@ -206,7 +201,7 @@ func TestTargetThatLeavesIsGivenUp(t *testing.T) {
 	}
 }
 
-// TestOnlyARecordCondemnsACopy: what lies here goes if its record names other brokers. If no record speaks of it, it stays, whatever else is known.
+// A replica of an unknown segment is kept.
 func TestOnlyARecordCondemnsACopy(t *testing.T) {
 	inv.Covers(t, "INV-R8")
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
@@ -236,7 +231,6 @@ func TestOnlyARecordCondemnsACopy(t *testing.T) {
 	}
 }
 
-// TestFailedHealIsTriedAgain: a rotten copy that nobody could heal is looked at again with the next round, and one of a segment that retention has deleted never is.
 func TestFailedHealIsTriedAgain(t *testing.T) {
 	inv.Covers(t, "INV-R14")
 	w := newWorld(t, brokerA, brokerB, brokerC)
@@ -256,7 +250,6 @@ func TestFailedHealIsTriedAgain(t *testing.T) {
 	}
 }
 
-// TestCopyOnItsWayIsNotRemoved: what is recorded as coming here is not what a record gives to others.
 func TestCopyOnItsWayIsNotRemoved(t *testing.T) {
 	inv.Covers(t, "INV-R14")
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
@@ -272,8 +265,6 @@ func TestCopyOnItsWayIsNotRemoved(t *testing.T) {
 	}
 }
 
-// TestCopyThatIsHereIsConfirmed: a copy that was to come and lies here already (its confirmation was lost, or an earlier one was never removed) is proved and recorded, not
-// taken for done.
 func TestCopyThatIsHereIsConfirmed(t *testing.T) {
 	inv.Covers(t, "INV-R14")
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
@@ -288,8 +279,6 @@ func TestCopyThatIsHereIsConfirmed(t *testing.T) {
 	}
 }
 
-// TestOldRecordCondemnsNothing: a broker that has applied less than it once acted on (it restarted, and the metadata's leader is far) deletes no copy by what it
-// sees: only the record as it is now condemns.
 func TestOldRecordCondemnsNothing(t *testing.T) {
 	inv.Covers(t, "INV-R1", "INV-R5")
 	synctest.Test(t, func(t *testing.T) {
@@ -331,7 +320,6 @@ func TestOldRecordCondemnsNothing(t *testing.T) {
 	})
 }
 
-// TestShortageIsTold: what has too few copies is counted, with its bytes, and what of it is being made; a copy on a broker that is away is none.
 func TestShortageIsTold(t *testing.T) {
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
 	c := w.service()

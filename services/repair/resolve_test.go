@@ -24,8 +24,7 @@ func offset(n uint64) *storage.Offset {
 	return &o
 }
 
-// TestLossIsGivenUpOnlyWhereNobodyHoldsMore: the record of a loss needs every copy's answer, or its broker given up by an operator, and names
-// exactly what the longest copy lacks.
+// Every replica must respond, unless an operator has written off its broker.
 func TestLossIsGivenUpOnlyWhereNobodyHoldsMore(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-R13")
 	synctest.Test(t, func(t *testing.T) {
@@ -76,7 +75,6 @@ func TestLossIsGivenUpOnlyWhereNobodyHoldsMore(t *testing.T) {
 	})
 }
 
-// TestAnObjectCountsBeforeALossIsRecorded: a segment without local copies is lost only from where its object is damaged, and never while nobody can ask for it.
 func TestAnObjectCountsBeforeALossIsRecorded(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-R13")
 	synctest.Test(t, func(t *testing.T) {
@@ -112,8 +110,7 @@ func TestAnObjectCountsBeforeALossIsRecorded(t *testing.T) {
 	})
 }
 
-// TestOnlyWhatNobodyHoldsIsGivenUp: whole batches behind damaged ones stay; a broker that fell silent while copies were read stands against it; more that rots later is
-// given up beside it.
+// A broker that stops responding during the check prevents the declaration.
 func TestOnlyWhatNobodyHoldsIsGivenUp(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-R13")
 	synctest.Test(t, func(t *testing.T) {

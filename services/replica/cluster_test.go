@@ -242,7 +242,6 @@ func (b *node) end() storage.End {
 	return info.End
 }
 
-// TestQuorumAcks: an append is acknowledged with one of two followers gone, and not with both; the followers hold the same bytes.
 func TestQuorumAcks(t *testing.T) {
 	inv.Covers(t, "INV-D3", "INV-D7")
 	c := newCluster(t, 3, Config{})
@@ -292,7 +291,7 @@ func TestQuorumAcks(t *testing.T) {
 	}
 }
 
-// TestSlowFollowerCatchesUp: one that is away while more is appended than memory keeps for it stalls nobody and is brought up from the log.
+// A follower that falls out of the in-memory buffer catches up from the log without stalling writes.
 func TestSlowFollowerCatchesUp(t *testing.T) {
 	c := newCluster(t, 3, Config{MaxLag: 16 << 10})
 	p, g := c.brokers[0], c.brokers[2]
@@ -308,7 +307,6 @@ func TestSlowFollowerCatchesUp(t *testing.T) {
 	c.until("it follows", func() bool { return g.end() == 202 })
 }
 
-// TestRestartedFollowerFollowsAgain: it goes on at its durable end, once it has verified its file.
 func TestRestartedFollowerFollowsAgain(t *testing.T) {
 	c := newCluster(t, 3, Config{})
 	p, g := c.brokers[0], c.brokers[2]
@@ -325,7 +323,6 @@ func TestRestartedFollowerFollowsAgain(t *testing.T) {
 	c.until("it has caught up", func() bool { return g.end() == 21 })
 }
 
-// TestFencedPrimaryWaitsForTheRecord: appends in flight at a fence get their outcome from the recorded end: below it OK, else a definite refusal.
 func TestFencedPrimaryWaitsForTheRecord(t *testing.T) {
 	inv.Covers(t, "INV-S8", "INV-D10")
 	c := newCluster(t, 3, Config{})
@@ -363,8 +360,7 @@ func TestFencedPrimaryWaitsForTheRecord(t *testing.T) {
 	}
 }
 
-// TestDoubtAcknowledgesNothing: where fewer than a quorum held the recorded end, what waits below it is of unknown outcome, never acknowledged; what lies beyond
-// is refused.
+// Appends beyond the sealed end are rejected.
 func TestDoubtAcknowledgesNothing(t *testing.T) {
 	inv.Covers(t, "INV-D1")
 	c := newCluster(t, 2, Config{})
@@ -386,7 +382,6 @@ func TestDoubtAcknowledgesNothing(t *testing.T) {
 	f.gate.Unlock()
 }
 
-// TestHangingDisk: a primary whose disk hangs refuses, asks for a pass, and answers it; a follower whose disk hangs is behind, costs nobody anything, and catches up.
 func TestHangingDisk(t *testing.T) {
 	inv.Covers(t, "INV-S16")
 	c := newCluster(t, 3, Config{})
@@ -431,7 +426,7 @@ func TestHangingDisk(t *testing.T) {
 	close(back)
 }
 
-// TestClosedReplicaTellsNoEnd: a follower that is fenced tells its end to no primary, also where it is refused for another reason: its disk is full.
+// This holds even if it rejects the append because its disk is full.
 func TestClosedReplicaTellsNoEnd(t *testing.T) {
 	inv.Covers(t, "INV-S8")
 	c := newCluster(t, 2, Config{})
@@ -460,7 +455,6 @@ func TestClosedReplicaTellsNoEnd(t *testing.T) {
 	}
 }
 
-// TestContact: a quorum contact fails with both followers away, and after a fence.
 func TestContact(t *testing.T) {
 	inv.Covers(t, "INV-C13")
 	c := newCluster(t, 3, Config{})
@@ -497,7 +491,7 @@ func (c *cluster) asksForAPass(seg *metadata.Segment) {
 	}
 }
 
-// TestExtend: a fenced replica is brought to the end of another, and a holder that cannot ship what it claims is named as such.
+// A source that cannot send the data it claims is identified in the error.
 func TestExtend(t *testing.T) {
 	c := newCluster(t, 3, Config{})
 	p, f, g := c.brokers[0], c.brokers[1], c.brokers[2]
@@ -538,7 +532,7 @@ func TestExtend(t *testing.T) {
 	}
 }
 
-// TestLateOpenIsRefused: an order to open a segment that comes after it was closed and dropped makes no replica.
+// An open that arrives after the segment was sealed and dropped must not create a replica.
 func TestLateOpenIsRefused(t *testing.T) {
 	inv.Covers(t, "INV-S5", "INV-S8")
 	clock := time.Unix(1_700_000_000, 0)
@@ -569,8 +563,6 @@ func TestLateOpenIsRefused(t *testing.T) {
 	}
 }
 
-// TestNewDiskAnswersForNobodyElse: a broker that lost its disk listens at its old address under a new id. It neither votes for the replica that was lost, nor says that
-// nothing was in it.
 func TestNewDiskAnswersForNobodyElse(t *testing.T) {
 	inv.Covers(t, "INV-D9", "INV-C13")
 	c := newCluster(t, 3, Config{})
@@ -597,7 +589,6 @@ func TestNewDiskAnswersForNobodyElse(t *testing.T) {
 	}
 }
 
-// TestPrimaryThatStartsIsNoPrimary: a broker that is not registered yet knows none of the calls: nothing was appended there, and whoever asked may go on.
 func TestPrimaryThatStartsIsNoPrimary(t *testing.T) {
 	c := newCluster(t, 2, Config{})
 	seg := c.open(1, 1, 2)

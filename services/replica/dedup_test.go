@@ -176,7 +176,7 @@ func (c *cluster) isDuplicate(o outcome, of wire.Appended) {
 	}
 }
 
-// TestResendWaitsForTheOriginal: a batch that is sent again while nobody has committed it is acknowledged with the original, and not before.
+// A duplicate of an uncommitted batch is acknowledged only when the original commits.
 func TestResendWaitsForTheOriginal(t *testing.T) {
 	inv.Covers(t, "INV-P1", "INV-P4")
 	_, c := newHistory(t, 2, Config{})
@@ -204,8 +204,7 @@ func TestResendWaitsForTheOriginal(t *testing.T) {
 	}
 }
 
-// TestResendMeetsTheNextPrimary: it knows what was written to the segments before, also to those that it never had, after a restart, and after segments in which that
-// producer was silent.
+// This includes segments that it never held, restarts, and segments in which the producer was idle.
 func TestResendMeetsTheNextPrimary(t *testing.T) {
 	inv.Covers(t, "INV-P1")
 	_, c := newHistory(t, 3, Config{})
@@ -231,7 +230,6 @@ func TestResendMeetsTheNextPrimary(t *testing.T) {
 	}
 }
 
-// TestWhatWasCutIsNoOriginal: a primary holds a batch alone, and the segment is closed below it. It is the next primary, too, and takes the batch.
 func TestWhatWasCutIsNoOriginal(t *testing.T) {
 	inv.Covers(t, "INV-P2", "INV-P8")
 	_, c := newHistory(t, 3, Config{})
@@ -261,7 +259,6 @@ func TestWhatWasCutIsNoOriginal(t *testing.T) {
 	}
 }
 
-// TestOriginalOnOneDisk: a segment was closed by one of two copies. What only that one had is not acknowledged by sending it again, until the other has it, too.
 func TestOriginalOnOneDisk(t *testing.T) {
 	inv.Covers(t, "INV-P8")
 	h, c := newHistory(t, 3, Config{})
@@ -291,7 +288,6 @@ func TestOriginalOnOneDisk(t *testing.T) {
 	}
 }
 
-// TestAppendsWaitForTheTable: while nobody can say what was written before, a range takes nothing, and says so; then what waits goes on in order.
 func TestAppendsWaitForTheTable(t *testing.T) {
 	inv.Covers(t, "INV-P1")
 	h, c := newHistory(t, 2, Config{})
@@ -321,7 +317,6 @@ func TestAppendsWaitForTheTable(t *testing.T) {
 	}
 }
 
-// TestResendAfterAMerge: of a batch over two ranges one part is written, then the ranges are merged. It is neither known nor new: it must be cut.
 func TestResendAfterAMerge(t *testing.T) {
 	inv.Covers(t, "INV-P6", "INV-P7")
 	h, c := newHistory(t, 2, Config{})
@@ -362,8 +357,7 @@ func TestResendAfterAMerge(t *testing.T) {
 	}
 }
 
-// TestSplitAndMergedAgainAndAgain: while nobody writes, a range is split and merged many times. The next primary reads the last segment with records once, though twice as many
-// ways lead there with each time.
+// The number of paths to the last non-empty segment doubles with each round.
 func TestSplitAndMergedAgainAndAgain(t *testing.T) {
 	inv.Covers(t, "INV-P1")
 	h, c := newHistory(t, 2, Config{})
@@ -386,7 +380,6 @@ func TestSplitAndMergedAgainAndAgain(t *testing.T) {
 	}
 }
 
-// TestLargeSegmentIsReadInPart: the table is written again within a segment. The next primary reads from there, and knows who wrote before.
 func TestLargeSegmentIsReadInPart(t *testing.T) {
 	inv.Covers(t, "INV-P1")
 	h, c := newHistory(t, 2, Config{TableEvery: 5 << 10})
@@ -407,7 +400,6 @@ func TestLargeSegmentIsReadInPart(t *testing.T) {
 	}
 }
 
-// TestManyProducersOfASmallSegment: their table is larger than the segment may be, which takes records all the same.
 func TestManyProducersOfASmallSegment(t *testing.T) {
 	_, c := newHistory(t, 1, Config{})
 	c.brokers[0].deps.SegmentMaxBytes = func(storage.TopicUID) int64 { return 20 << 10 }

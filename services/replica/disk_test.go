@@ -20,8 +20,6 @@ func (c *cluster) passes(why replication.Reason) int {
 	return c.asked[why]
 }
 
-// TestPrimaryWithABadDiskIsPassedBy: the followers of a primary whose disk fails or hangs go on acknowledging, and it asks for another head without being
-// written to again.
 func TestPrimaryWithABadDiskIsPassedBy(t *testing.T) {
 	inv.Covers(t, "INV-S19")
 	back := make(chan struct{})
@@ -57,7 +55,6 @@ func TestPrimaryWithABadDiskIsPassedBy(t *testing.T) {
 	}
 }
 
-// TestCancelledFenceEndsServing: a pass whose coordinator died while it fenced leaves no primary that believes to serve.
 func TestCancelledFenceEndsServing(t *testing.T) {
 	inv.Covers(t, "INV-S18")
 	c := newCluster(t, 3, Config{})
@@ -74,7 +71,6 @@ func TestCancelledFenceEndsServing(t *testing.T) {
 	}
 }
 
-// TestKeptForADeadFollowerIsBounded over all segments: it is brought up from the log.
 func TestKeptForADeadFollowerIsBounded(t *testing.T) {
 	const most = 64 << 10
 	c := newCluster(t, 3, Config{MaxKept: most})
@@ -101,7 +97,6 @@ func TestKeptForADeadFollowerIsBounded(t *testing.T) {
 	c.until("it has caught up", func() bool { return g.end() == 201 })
 }
 
-// TestPrimaryAsksForItsQuorum: where nobody writes, a primary that is asked whether it serves finds out that its followers are gone.
 func TestPrimaryAsksForItsQuorum(t *testing.T) {
 	inv.Covers(t, "INV-S18")
 	c := newCluster(t, 3, Config{})
@@ -126,8 +121,7 @@ func TestPrimaryAsksForItsQuorum(t *testing.T) {
 	}
 }
 
-// TestPrimaryThatCannotReadItsCopy: what its disk took and does not give back the others have. So it asks for a pass, which lets them be read, when a reader comes or a follower is
-// to be brought up from there; the reader hears that it is to wait.
+// Sealing makes the other replicas readable. Until then, readers are told to retry.
 func TestPrimaryThatCannotReadItsCopy(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	for _, from := range []int{-1, 0, 1} {

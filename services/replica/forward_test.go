@@ -26,8 +26,6 @@ func stuckAndWell(t *testing.T) (c *cluster, stuck, well *metadata.Segment) {
 	return c, stuck, well
 }
 
-// TestStuckSegmentHoldsUpNoOther: a segment without a quorum gets more and more batches from another broker. What that one has for the primary's other segments is written
-// meanwhile.
 func TestStuckSegmentHoldsUpNoOther(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	c, stuck, well := stuckAndWell(t)
@@ -56,7 +54,6 @@ func TestStuckSegmentHoldsUpNoOther(t *testing.T) {
 	}
 }
 
-// TestForwardAnswersInTime: what is written is told, also if the same request brings a batch that has no quorum when its time is over.
 func TestForwardAnswersInTime(t *testing.T) {
 	c, stuck, well := stuckAndWell(t)
 	req := &intrav1.ForwardRequest{From: 3, Boot: 1}

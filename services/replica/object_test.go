@@ -8,7 +8,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestOthersAreAskedForObjects: what another broker sees in its bucket arrives as it was said, and so does a refusal.
 func TestOthersAreAskedForObjects(t *testing.T) {
 	c := newCluster(t, 2, Config{})
 	r, err := wire.NewRemote(c.brokers[0].deps.Peers, c.brokers[1].id)

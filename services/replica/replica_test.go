@@ -75,8 +75,7 @@ func put(t *testing.T, s *Service, size int) (wire.Appended, error) {
 	return got.a, got.err
 }
 
-// TestAppendTimeIsTheWallClock: however long the open took, a record's append time is not before its request; a clock that is set back moves
-// nothing back.
+// The append time never precedes the request, and never moves back with the clock.
 func TestAppendTimeIsTheWallClock(t *testing.T) {
 	clock := time.Unix(1_700_000_000, 0)
 	s := service(t, 1, &clock)
@@ -108,8 +107,7 @@ func TestAnotherBootsSegmentIsNotServed(t *testing.T) {
 	}
 }
 
-// TestFullAndDrainedSegments: a segment asks to be closed at its size and takes no more at twice that; a drain lapses if no fence follows; a fence
-// does not.
+// A segment requests a seal at its size limit and rejects appends at twice that. A drain expires, but a fence does not.
 func TestFullAndDrainedSegments(t *testing.T) {
 	inv.Covers(t, "INV-S5")
 	clock := time.Unix(1_700_000_000, 0)

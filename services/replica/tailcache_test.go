@@ -7,7 +7,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestTailNeedsNoFile: what is committed is read at once, here and from other brokers, while the disk is too busy to write the segment's file.
 func TestTailNeedsNoFile(t *testing.T) {
 	c := newCluster(t, 3, Config{})
 	p := c.brokers[0]
@@ -48,7 +47,6 @@ func TestTailNeedsNoFile(t *testing.T) {
 	read("from the file")
 }
 
-// TestReaderHearsOfTheOpen: who waits for a segment that this broker has yet to open is woken when it is open, and by each record.
 func TestReaderHearsOfTheOpen(t *testing.T) {
 	c := newCluster(t, 1, Config{})
 	wake := make(chan struct{}, 1)

@@ -11,7 +11,6 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// TestTrafficOfHalves: whatever batches are like, it shows how much comes for each half of a range, over the end of its segment.
 func TestTrafficOfHalves(t *testing.T) {
 	clock := time.Unix(1_700_000_000, 0)
 	s := service(t, 1, &clock)

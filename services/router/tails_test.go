@@ -54,7 +54,6 @@ func (f *far) set(end storage.End, err error) {
 	f.grown = make(chan struct{})
 }
 
-// TestReadersShareOneQuestion: however many readers wait for a segment of another broker, its primary is asked once at a time, and all of them hear of what comes.
 func TestReadersShareOneQuestion(t *testing.T) {
 	inv.Covers(t, "INV-O7", "INV-C10")
 	synctest.Test(t, func(t *testing.T) {

@@ -200,7 +200,6 @@ func TestThreeFoundOne(t *testing.T) {
 	}
 }
 
-// TestOneOfTheListIsMissing must not found, whatever time passes.
 func TestOneOfTheListIsMissing(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	list := addresses(t, 3)
@@ -344,7 +343,6 @@ func (p *peer) until(ctx context.Context, t *testing.T, parts ...string) {
 	}
 }
 
-// TestListGoesOnWithoutTheDead: a person says that one of the list will never come, at the broker that the others name.
 func TestListGoesOnWithoutTheDead(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	list := addresses(t, 3)
@@ -379,7 +377,6 @@ func TestListGoesOnWithoutTheDead(t *testing.T) {
 	}
 }
 
-// TestFounderWithoutItsDisk: who founded a cluster alone comes back with an empty disk, before the others do. It waits for them and joins.
 func TestFounderWithoutItsDisk(t *testing.T) {
 	inv.Covers(t, "INV-M11", "INV-M15")
 	at := addresses(t, 3)
@@ -397,7 +394,7 @@ func TestFounderWithoutItsDisk(t *testing.T) {
 	}
 }
 
-// TestOneNameForAll: a name that several hosts have answers for one of them. A cluster that it tells of is joined; that there is none, it can't say.
+// A response from one of several hosts cannot prove that no cluster exists.
 func TestOneNameForAll(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	at := addresses(t, 2)
@@ -423,7 +420,6 @@ func TestOneNameForAll(t *testing.T) {
 	}
 }
 
-// TestBucketNamesTheCluster: nothing but the bucket knows who was there before.
 func TestBucketNamesTheCluster(t *testing.T) {
 	inv.Covers(t, "INV-M11", "INV-M15")
 	at := addresses(t, 2)
@@ -483,7 +479,6 @@ func TestBootstrapWaitsForBucket(t *testing.T) {
 	}
 }
 
-// TestInitMeetsACluster looks at the one round in which an order meets a seed that has a cluster.
 func TestInitMeetsACluster(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	at := addresses(t, 2)
@@ -509,7 +504,6 @@ func TestSeedsOfTwoClusters(t *testing.T) {
 	}
 }
 
-// TestListsThatCannotFound goes through what stands in the way of a list.
 func TestListsThatCannotFound(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	list := []string{"a:1", "b:1"}

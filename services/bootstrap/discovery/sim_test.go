@@ -432,7 +432,7 @@ var interleavings = []struct {
 	{"only the bucket knows of three", setting{n: 3, alone: [simMax]bool{true}, seeds: &[simMax][]int{nil, {0}, {0}}, bucket: true}, 2, 2, 0, true},
 }
 
-// TestNeverTwoClusters meets every interleaving of small settings, questions, answers, stops, restarts and wipes included.
+// Explores every interleaving of requests, responses, stops, restarts and wipes in small configurations.
 func TestNeverTwoClusters(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	limit := 400_000
@@ -462,7 +462,7 @@ func TestNeverTwoClusters(t *testing.T) {
 
 var seedFlag = flag.Uint64("founding.seed", 0, "seed of TestNeverTwoClustersAtRandom; 0 draws one")
 
-// TestNeverTwoClustersAtRandom takes long ways through larger settings.
+// Runs long random schedules in larger configurations.
 func TestNeverTwoClustersAtRandom(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	seed := *seedFlag
@@ -562,7 +562,7 @@ func (s *setting) walk(r *rand.Rand, w world, steps int) (events []event, _ worl
 	return events, w
 }
 
-// TestTheExplorationSees breaks the harness's own rule: answers of an earlier round count. It must find two clusters.
+// Counting responses from an earlier round must produce two clusters.
 func TestTheExplorationSees(t *testing.T) {
 	if raceDetector {
 		t.Skip("one goroutine, and millions of states")

@@ -12,7 +12,6 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
-// TestWrite: a write that finds no space takes of the spare file, then waits, and gets through when there is some. Only that is tried again.
 func TestWrite(t *testing.T) {
 	inv.Covers(t, "INV-R7")
 	synctest.Test(t, func(t *testing.T) {

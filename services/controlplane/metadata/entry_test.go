@@ -8,8 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestLateRetries: whoever repeats the opening or the seal of one of the newest segments learns that it was done. Later copies meet a conflict and the record;
-// none has an effect.
+// Retries for recent segments succeed. Older ones get a conflict and the stored segment.
 func TestLateRetries(t *testing.T) {
 	rememberedSeals := uint32(rulesOf(storage.FirstLevel).rememberedSeals)
 	n := 5 * rememberedSeals
@@ -52,7 +51,6 @@ func TestLateRetries(t *testing.T) {
 	refused(t, m, first, OutcomeInvalid)
 }
 
-// TestOldViewsStay: versions of a segment share what did not change. None is written to.
 func TestOldViewsStay(t *testing.T) {
 	m := sealedTopic(t, 2)
 	id := segmentOf(m, 0).ID
@@ -73,7 +71,6 @@ func TestOldViewsStay(t *testing.T) {
 	}
 }
 
-// TestReplicaVersionsEnd: a version that was there never comes back.
 func TestReplicaVersionsEnd(t *testing.T) {
 	m := sealedTopic(t, 1)
 	s := segmentOf(m, 0)
@@ -81,7 +78,6 @@ func TestReplicaVersionsEnd(t *testing.T) {
 	refused(t, m, change(s.ID, math.MaxUint32, ReplicaIncoming, brokerB), OutcomeLimit)
 }
 
-// TestCommonsAreBounded: however many sets there are, few are remembered, and each is what was asked for.
 func TestCommonsAreBounded(t *testing.T) {
 	c := newInterner()
 	for i := range uint64(3 * maxInterned) {
@@ -95,7 +91,6 @@ func TestCommonsAreBounded(t *testing.T) {
 	}
 }
 
-// TestAbandonedAreForgotten: a range to which nobody writes does not fill up with entries of segments that never held anything.
 func TestAbandonedAreForgotten(t *testing.T) {
 	m := newMachine(t)
 	must(t, m, create("orders", 1))

@@ -170,8 +170,7 @@ func goldenLogs() map[string][]Command {
 	}
 }
 
-// TestGoldenLog replays the log of each released level: the same entries must give the same answers and the same snapshot bytes in
-// every later build, or replicas of different builds would part.
+// The log of each released level must produce the same results and snapshot, or mixed versions would diverge.
 func TestGoldenLog(t *testing.T) {
 	inv.Covers(t, "INV-M1")
 	for name, commands := range goldenLogs() {

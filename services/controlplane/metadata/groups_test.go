@@ -53,7 +53,6 @@ func goldenGroupsCommands() []Command {
 		inGroup(group.Change{Kind: group.Arrange}), inGroup(group.Change{Kind: 99, Member: member(3)})}
 }
 
-// TestGroupsGoWithTheirTopic: they are in the snapshot, those of a deleted topic are gone, and the next life of its name has none.
 func TestGroupsGoWithTheirTopic(t *testing.T) {
 	m := New(storage.CurrentLevel)
 	for _, c := range []Command{initCommand(everything), create("bills", 1), joining(1), acting(1, 1, at(0, 0, 0, 30))} {
@@ -80,7 +79,7 @@ func TestGroupsGoWithTheirTopic(t *testing.T) {
 	}
 }
 
-// TestGroupsComeBackWithTheirTopic: they are there before anybody can join them, stand where their readers are told of what is lost, and are never set back later.
+// They exist before any member can join, report lost records, and are never rewound later.
 func TestGroupsComeBackWithTheirTopic(t *testing.T) {
 	inv.Covers(t, "INV-G10")
 	restoring := func(o storage.Offset) *ChangeGroups {

@@ -51,7 +51,6 @@ func goldenImportCommands() []Command {
 	}
 }
 
-// TestImport: a topic comes back whole or not at all, and nobody finds it before.
 func TestImport(t *testing.T) {
 	inv.Covers(t, "INV-T14", "INV-C12")
 	m := newMachine(t)
@@ -103,7 +102,6 @@ func TestImport(t *testing.T) {
 	}
 }
 
-// TestTimeOfARestoreIsCorrected: retention counts from it, so it must not stay as a wrong clock has told it.
 func TestTimeOfARestoreIsCorrected(t *testing.T) {
 	inv.Covers(t, "INV-T12")
 	m := newMachine(t)
@@ -122,7 +120,6 @@ func TestTimeOfARestoreIsCorrected(t *testing.T) {
 	}
 }
 
-// TestImportBeginsAnew: one that was broken off is replaced or dropped, and one that comes late finds its name taken.
 func TestImportBeginsAnew(t *testing.T) {
 	m := newMachine(t)
 	must(t, m, importTopic(10))

@@ -314,8 +314,7 @@ func rangeOfCommand(cmd Command) storage.RangeID {
 	return storage.RangeID{}
 }
 
-// TestReplicasAgree runs one log on four machines: twice plainly, once restored from its snapshot at random points, once with every
-// command twice and old ones again in between. All must hold the same bytes at each index.
+// Applies one log to four machines: two plain, one restored from random snapshots, and one with duplicated commands. Their states must match at every index.
 func TestReplicasAgree(t *testing.T) {
 	inv.Covers(t, "INV-M1", "INV-M12", "INV-D4", "INV-S4", "INV-C6")
 	tally := map[string]int{}

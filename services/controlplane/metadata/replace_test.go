@@ -68,7 +68,6 @@ func TestSplitAndMerge(t *testing.T) {
 	}
 }
 
-// TestEndedRangesLeaveRoom: a topic may be split and merged for as long as it lives; only what is active at a time is bounded closely.
 func TestEndedRangesLeaveRoom(t *testing.T) {
 	m := newMachine(t)
 	must(t, m, create("orders", 1))

@@ -81,8 +81,7 @@ func TestCopiesMove(t *testing.T) {
 	refused(t, m, other, OutcomeTopicMismatch)
 }
 
-// TestWantedCopiesFollowThePolicy: how many copies may go is said by what the policy wants now, not by what it wanted when the segment was opened; one that
-// was evicted wants no more than that, whatever the policy says, until its object is given up.
+// An evicted segment keeps its lower target until its object is discarded.
 func TestWantedCopiesFollowThePolicy(t *testing.T) {
 	inv.Covers(t, "INV-R1", "INV-T2")
 	m, id := sealedOnThree(t)
@@ -143,7 +142,6 @@ func TestResolveRecordsALoss(t *testing.T) {
 	refused(t, m, resolve(0, 20, 6), OutcomeConflict)
 }
 
-// TestPlacesAreLost: whole batches behind lost ones stay on record; places lie in the segment, in order, and only grow in number until the loss takes more.
 func TestPlacesAreLost(t *testing.T) {
 	inv.Covers(t, "INV-S4")
 	m, id := sealedOnThree(t)
@@ -174,7 +172,6 @@ func TestPlacesAreLost(t *testing.T) {
 	}
 }
 
-// TestOperatorSealsWithoutTheLost: replicas that are gone for good count as votes only by an operator's word, and never for an end.
 func TestOperatorSealsWithoutTheLost(t *testing.T) {
 	inv.Covers(t, "INV-S1", "INV-C5")
 	m := newMachine(t)

@@ -12,7 +12,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestRulesAreFrozen fails when a bound of a released level is another one than it was.
 func TestRulesAreFrozen(t *testing.T) {
 	inv.Covers(t, "INV-M17")
 	if len(byLevel) != int(storage.CurrentLevel) {
@@ -45,7 +44,6 @@ func TestRulesAreFrozen(t *testing.T) {
 	}
 }
 
-// TestRecordedLevelDecides runs a build whose newest level has other bounds beside one that does not know it.
 func TestRecordedLevelDecides(t *testing.T) {
 	inv.Covers(t, "INV-M17", "INV-M1")
 	released := byLevel
@@ -90,7 +88,7 @@ func TestRecordedLevelDecides(t *testing.T) {
 	}
 }
 
-// TestVnodeAdoptsTheLevel: the level rises by the command and never falls; a process that does not understand it stops there.
+// The level never decreases, and a version that does not support it stops.
 func TestVnodeAdoptsTheLevel(t *testing.T) {
 	inv.Covers(t, "INV-M10")
 	m := newMachine(t)

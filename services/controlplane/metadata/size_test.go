@@ -11,7 +11,6 @@ import (
 // maxEntry is what the entry of a closed segment may take in the memory of every broker, in bytes: its object, and its place in the list of its range included.
 const maxEntry = 200
 
-// TestEntriesAreSmall: every broker keeps the entries of all topics, however they came: by commands, by an import, from a snapshot.
 func TestEntriesAreSmall(t *testing.T) {
 	const n = 10_000
 	imported(t, 1000) // what is made once is no entry's

@@ -36,7 +36,7 @@ func mark(s *Segment, attempt uint32) *MarkTiered {
 		Bucket: "dir:/b", Time: 500}
 }
 
-// TestOneObjectPerSegment: only the newest attempt is marked, only with the recorded bytes, and once there is an object nothing else becomes it.
+// Only the latest attempt can be marked, and only with matching data.
 func TestOneObjectPerSegment(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T4", "INV-T13", "INV-T3")
 	m := sealedTopic(t, 1)
@@ -63,8 +63,7 @@ func TestOneObjectPerSegment(t *testing.T) {
 	}
 }
 
-// TestLocalCopiesGoOnlyBehindAnObject: fewer local copies are wanted only once the object is recorded, and an object is given up only while a local copy
-// is left.
+// Conversely, discarding an object requires a local replica.
 func TestLocalCopiesGoOnlyBehindAnObject(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	m := sealedTopic(t, 1)
@@ -93,8 +92,7 @@ func TestLocalCopiesGoOnlyBehindAnObject(t *testing.T) {
 	}
 }
 
-// TestBadObjectIsReplaced: an object that does not hold what it should is taken off the record while a local copy is left; its name is condemned, and
-// the next upload has another.
+// The old name becomes obsolete, and the next upload uses a new one.
 func TestBadObjectIsReplaced(t *testing.T) {
 	inv.Covers(t, "INV-T3", "INV-T10")
 	m := sealedTopic(t, 1)
@@ -110,8 +108,6 @@ func TestBadObjectIsReplaced(t *testing.T) {
 	must(t, m, mark(segmentOf(m, 0), next+1))
 }
 
-// TestObjectIsRenewed: an object that is to be made anew stays on record, and its name alive, until the new one is recorded, also if no copy is left; from then on the
-// old name is condemned, and an upload under a name between is refused.
 func TestObjectIsRenewed(t *testing.T) {
 	inv.Covers(t, "INV-T3", "INV-T4")
 	m := sealedTopic(t, 1)
@@ -149,8 +145,6 @@ func TestObjectIsRenewed(t *testing.T) {
 	refused(t, m, mark(segmentOf(m, 0), 4), OutcomeConflict)
 }
 
-// TestStartMovesOverWholeSegments: retention moves the start to the end of a closed segment only, never into one and never past the open one; what lies
-// before can be forgotten, what does not cannot.
 func TestStartMovesOverWholeSegments(t *testing.T) {
 	inv.Covers(t, "INV-T5")
 	m := sealedTopic(t, 3)
@@ -187,7 +181,6 @@ func TestStartMovesOverWholeSegments(t *testing.T) {
 	}
 }
 
-// TestCorrectTimes: only times that a wrong clock has told change, and only while nothing else has.
 func TestCorrectTimes(t *testing.T) {
 	inv.Covers(t, "INV-T12")
 	m := newMachine(t)
@@ -233,8 +226,7 @@ func TestCorrectTimes(t *testing.T) {
 	refused(t, m, ahead, OutcomeInvalid)
 }
 
-// TestCondemnedStaysCondemned: over random histories, a name that a fact condemns is condemned for ever and never marked, no two uploads get one
-// name, and no recorded object of a living segment is condemned (INV-T7: no clock and no order of events decides between sweep and mark).
+// In random histories, an obsolete name is never marked, no two uploads share a name, and no live object is obsolete (INV-T7).
 func TestCondemnedStaysCondemned(t *testing.T) {
 	inv.Covers(t, "INV-T3", "INV-T7")
 	marks, condemnedOnes := 0, 0
@@ -286,8 +278,7 @@ func TestCondemnedStaysCondemned(t *testing.T) {
 	}
 }
 
-// TestLossOutdatesTheObject: what is left of a segment with an object comes to disks again and into a new object; until that is recorded nothing takes the old one
-// for a copy of what is left, and its name is not condemned.
+// Until a new object is recorded, the old one is kept but does not count as a replica.
 func TestLossOutdatesTheObject(t *testing.T) {
 	inv.Covers(t, "INV-T2", "INV-R13")
 	m := sealedTopic(t, 1)

@@ -38,7 +38,6 @@ func (i job) deletion(at storage.Time) *DeleteTopic {
 	return &DeleteTopic{Name: i.name(), Nonce: i.id(3), Time: at}
 }
 
-// TestOldTombstonesAreBuried: of a topic that was deleted long ago its uid stays, and with it all that keeps it dead.
 func TestOldTombstonesAreBuried(t *testing.T) {
 	inv.Covers(t, "INV-T14", "INV-M12")
 	m := newMachine(t)
@@ -104,7 +103,6 @@ func TestOldTombstonesAreBuried(t *testing.T) {
 // maxBuried is what a topic may take in the memory of every broker for ever after its deletion, in bytes.
 const maxBuried = 60
 
-// TestBuriedTopicsAreSmall measures what stays of topics, however they came, and that the snapshot of many restores.
 func TestBuriedTopicsAreSmall(t *testing.T) {
 	const n = 50_000
 	m := newMachine(t)

@@ -12,7 +12,6 @@ import (
 	"time"
 )
 
-// Peers that do not answer are told of only once they had the time to start.
 func TestPeersMayStartLater(t *testing.T) {
 	before := raftLog.Load()
 	defer raftLog.Store(before)
@@ -31,7 +30,6 @@ func TestPeersMayStartLater(t *testing.T) {
 	})
 }
 
-// TestLibraryRepeatsNothing: of one form there is one line in 30 s, whatever its package and level; but what needs a person is always told.
 func TestLibraryRepeatsNothing(t *testing.T) {
 	before := raftLog.Load()
 	defer raftLog.Store(before)

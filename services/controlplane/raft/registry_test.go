@@ -36,7 +36,6 @@ type returned struct{ addressBook }
 
 func (returned) Returns(storage.BrokerID) uint64 { return 3 }
 
-// TestConnectionsAreNewAfterAReturn: what was under way when a broker was cut off holds up nothing once it is back.
 func TestConnectionsAreNewAfterAReturn(t *testing.T) {
 	const other storage.BrokerID = 0x2000
 	keys := map[string]bool{}

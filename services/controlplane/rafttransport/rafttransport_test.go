@@ -128,7 +128,7 @@ func (nothing) SaveSnapshot(io.Writer, sm.ISnapshotFileCollection, <-chan struct
 func (nothing) RecoverFromSnapshot(io.Reader, []sm.SnapshotFile, <-chan struct{}) error   { return nil }
 func (nothing) Close() error                                                              { return nil }
 
-// TestLibraryIsAPeer: a node with the library's own transport, which is what released builds run, understands this one, and the other way round.
+// Released versions use dragonboat's transport.
 func TestLibraryIsAPeer(t *testing.T) {
 	inv.Covers(t, "INV-O8")
 	p := listen(t, nil)
@@ -188,7 +188,6 @@ func (s *short) Accept() (net.Conn, error) {
 	return s.Listener.Accept()
 }
 
-// TestOutOfDescriptors: a port that can take no connection for a while takes the next one that it can.
 func TestOutOfDescriptors(t *testing.T) {
 	inv.Covers(t, "INV-R15")
 	p := listen(t, nil)
@@ -274,7 +273,6 @@ func (a *authority) source() *transport.Source {
 	return s
 }
 
-// TestRenewedCertificate: a connection shows the certificate that the files hold when it is made, on both sides, and not the port's first one.
 func TestRenewedCertificate(t *testing.T) {
 	files := newAuthority(t)
 	files.issue(1)
@@ -301,7 +299,6 @@ func TestRenewedCertificate(t *testing.T) {
 	}
 }
 
-// TestAddresses that the library's own transport does not take.
 func TestAddresses(t *testing.T) {
 	for _, addr := range []string{"[::1]:0", "localhost:0", ":0"} {
 		p, err := Listen(t.Context(), addr, nil, slog.New(slog.DiscardHandler))
@@ -352,7 +349,6 @@ func FuzzFrame(f *testing.F) {
 	})
 }
 
-// TestHostileFrames are refused before memory is taken for them.
 func TestHostileFrames(t *testing.T) {
 	frame := append(make([]byte, headerSize), "payload"...)
 	putHeader(frame, kindMessages, true)

@@ -65,8 +65,6 @@ func TestRemovedBrokerNeverReturns(t *testing.T) {
 	want(t, m, &SetBrokerState{ID: broker, To: BrokerDecommissioning, Nonce: nonce(6)}, OutcomeConflict) // the last one
 }
 
-// TestRangesKeepBrokers: neither a policy nor the leaving of brokers may leave too few for the next segment of every range; what is on its way out or never
-// came counts for none.
 func TestRangesKeepBrokers(t *testing.T) {
 	inv.Covers(t, "INV-M8")
 	m := founded(t)
@@ -215,7 +213,7 @@ func TestPolicy(t *testing.T) {
 	want(t, m, update(1, 1, Settings{ReplicationFactor: ptr(3)}), OutcomeConflict) // forgotten, and still not done again
 }
 
-// While the founders of a cluster are still starting, a policy that asks for no more brokers than "default" is created all the same; one that does is not.
+// It may not require more brokers than the default policy.
 func TestPoliciesWhileFoundersStart(t *testing.T) {
 	m := New(storage.CurrentLevel)
 	found := founding(4)

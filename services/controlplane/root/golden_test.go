@@ -74,7 +74,7 @@ func goldenTieringCommands() []Command {
 		claim("s3://b", 0, 1, 0), claim("s3://b", 0, 1, 0), claim("s3://b", 0, 1, 1), claim("dir:/a", 0, 1, 0), claim("s3://b", 1, 4, 0), claim("s3://b", 4, 4, 1), claim("", 0, 1, 0)}
 }
 
-// TestGoldenLog: the log of each released level gives the same answers and snapshot bytes in every later build.
+// The log of each released level must produce the same results and snapshot.
 func TestGoldenLog(t *testing.T) {
 	inv.Covers(t, "INV-M1")
 	golden(t, "testdata/level1.golden", goldenCommands())

@@ -26,7 +26,6 @@ func goldenMoveCommands() []Command {
 	}
 }
 
-// TestMovedBucket: its claim goes along, all its names mean the new place, and there is a way back.
 func TestMovedBucket(t *testing.T) {
 	m := New(storage.CurrentLevel)
 	want(t, m, founding(2), OutcomeOK)
@@ -55,7 +54,6 @@ func TestMovedBucket(t *testing.T) {
 	}
 }
 
-// TestNoChainsOfMoves: whatever moves where, each name leads to a place in one step, all that lay together stays together, and nothing else comes to it that was not moved there.
 func TestNoChainsOfMoves(t *testing.T) {
 	moved := 0
 	rapid.Check(t, func(t *rapid.T) {

@@ -35,7 +35,7 @@ func firstSettings() Settings {
 	return everySetting().Change(Settings{}, later)
 }
 
-// TestEverySettingIsInheritedByItself: unset, off and zero are three things in a setting, in the log, in a snapshot, and in effect.
+// Unset, off and zero stay distinct in the log, in snapshots and in effect.
 func TestEverySettingIsInheritedByItself(t *testing.T) {
 	inv.Covers(t, "INV-O1")
 	whole := reflect.TypeFor[Settings]()
@@ -90,7 +90,7 @@ func TestEverySettingIsInheritedByItself(t *testing.T) {
 	}
 }
 
-// TestPoliciesInherit: from "default", at once, and a change of it that would make another policy wrong is refused with the name of that one.
+// A change to the default that would invalidate another policy is rejected.
 func TestPoliciesInherit(t *testing.T) {
 	m := founded(t)
 	want(t, m, register(1, 0, 1), OutcomeOK)
@@ -119,7 +119,6 @@ func TestPoliciesInherit(t *testing.T) {
 	}
 }
 
-// TestContradictionsAreToldTogether: each that a policy may have, in one answer.
 func TestContradictionsAreToldTogether(t *testing.T) {
 	m := founded(t)
 	want(t, m, register(1, 0, 1), OutcomeOK)
@@ -144,7 +143,6 @@ func TestContradictionsAreToldTogether(t *testing.T) {
 	}
 }
 
-// TestUnresolvedPolicyMovesNothing: a topic whose policy was deleted keeps everything, whatever "default" says.
 func TestUnresolvedPolicyMovesNothing(t *testing.T) {
 	inv.Covers(t, "INV-O2")
 	m := founded(t)

@@ -13,7 +13,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestRulesAreFrozen fails when a default or bound of a released level is another one than it was.
 func TestRulesAreFrozen(t *testing.T) {
 	inv.Covers(t, "INV-M17")
 	if len(byLevel) != int(storage.CurrentLevel) {
@@ -54,7 +53,6 @@ func printFields(b *strings.Builder, indent string, v reflect.Value) {
 	}
 }
 
-// TestRecordedLevelDecides runs a build whose newest level has other defaults and bounds beside one that does not know it.
 func TestRecordedLevelDecides(t *testing.T) {
 	inv.Covers(t, "INV-M17", "INV-M1")
 	released := byLevel
@@ -110,7 +108,6 @@ func TestRecordedLevelDecides(t *testing.T) {
 	}
 }
 
-// TestSettingOfALaterLevel: a build that has a new setting decides about it as one that does not know it, until the cluster is at its level.
 func TestSettingOfALaterLevel(t *testing.T) {
 	inv.Covers(t, "INV-M17")
 	i, newest := settingIndex("tiering_delay"), storage.CurrentLevel+1

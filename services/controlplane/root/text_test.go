@@ -9,7 +9,6 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// TestSettingsAsText: every setting survives, at a value, at zero and off, and what is unset stays so.
 func TestSettingsAsText(t *testing.T) {
 	inv.Covers(t, "INV-O1")
 	full := rulesOf(1).builtIn.Values()

@@ -6,8 +6,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestBelowTheLevelOfNumbers: while brokers of an older build may lead, no broker that stays loses its vote, and a group of three shrinks only as a whole. A dead
-// broker that was given up can go, so that the level can rise.
+// A dead broker can still be removed, so that the level can be raised.
 func TestBelowTheLevelOfNumbers(t *testing.T) {
 	const a, b, c, d storage.BrokerID = 1 << 20, 2 << 20, 3 << 20, 4 << 20
 	three := Members{Voters: []Replica{{a, 0}, {b, 0}, {c, 0}}, Out: map[uint64]struct{}{}}
@@ -46,7 +45,7 @@ func TestBelowTheLevelOfNumbers(t *testing.T) {
 	}
 }
 
-// One late answer, of the new broker or of the other voter, costs no vote.
+// One late response must not cause a demotion.
 func TestTwoVotersWaitForAThird(t *testing.T) {
 	const a, b, c storage.BrokerID = 1 << 20, 2 << 20, 3 << 20
 	m := Members{Voters: []Replica{{a, 0}, {b, 0}}, Followers: []Replica{{c, 0}}}

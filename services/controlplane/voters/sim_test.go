@@ -591,7 +591,7 @@ var (
 	simSeed      = flag.Uint64("sim.seed", 0, "first seed")
 )
 
-// TestHistories: brokers join, leave, are replaced, stop, and lose their disks in any number and order.
+// Brokers join, leave, stop and lose their disks in any order.
 func TestHistories(t *testing.T) {
 	inv.Covers(t, "INV-M6", "INV-M13", "INV-M14")
 	total := map[string]int{}
@@ -612,7 +612,6 @@ func TestHistories(t *testing.T) {
 	}
 }
 
-// TestHistoriesNeedTheRules: without any of the rules that the code around Plan keeps, a history breaks.
 func TestHistoriesNeedTheRules(t *testing.T) {
 	inv.Covers(t, "INV-H1")
 	for off := anyAnswers; off <= appliedOnly; off++ {

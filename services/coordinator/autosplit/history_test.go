@@ -15,7 +15,6 @@ type spell struct {
 	low, upper uint64 // MB/s
 }
 
-// TestWhatIsSplit tells histories of a range, and how many splits come of them where each would leave the traffic as it is.
 func TestWhatIsSplit(t *testing.T) {
 	id := storage.RangeID{Seq: 1}
 	for _, c := range []struct {

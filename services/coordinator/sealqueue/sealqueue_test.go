@@ -11,7 +11,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestWhoIsWaitedForGoesFirst: of the passes that wait for a place, those that somebody waits for go first, and those that were blocked go last.
 func TestWhoIsWaitedForGoesFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := New(1)

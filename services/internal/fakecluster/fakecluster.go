@@ -25,7 +25,7 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog"
 )
 
-// The brokers of the tests. The coordinator is that of BrokerA, unless a test says otherwise.
+// Test brokers. BrokerA is the coordinator by default.
 const (
 	BrokerA storage.BrokerID = 0xa1
 	BrokerB storage.BrokerID = 0xb2
@@ -33,7 +33,7 @@ const (
 	BrokerD storage.BrokerID = 0xd4
 )
 
-// Cluster is a cluster's metadata, one real vnode machine, and brokers that do as a test says. It implements ControlPlane, Copies, Local and Store.
+// Cluster combines one real metadata state machine with scripted brokers.
 type Cluster struct {
 	T    testing.TB
 	Self storage.BrokerID
@@ -49,46 +49,47 @@ type Cluster struct {
 	changed      chan struct{} // closed when the metadata changes
 	Commands     []string      // commands, in order
 	HealErr      error
-	StaleView    *metadata.View // what Topics shows, if set: this broker has applied no more
-	ReplaceErr   error          // what a replacement of ranges fails with
-	OnReplace    func()         // called before a replacement with closed segments is recorded
-	ReadErr      error          // what a read of the record as it is now fails with
+	StaleView    *metadata.View // if set, CachedTopics returns this view's topics
+	ReplaceErr   error          // returned by ReplaceRanges
+	OnReplace    func()         // called before a ReplaceRanges with seals is applied
+	ReadErr      error          // returned by ReadTopic
 	Assembled    rangelog.Recorded
 	Lost         []metadata.LostPlace
 	Silent       []storage.BrokerID
 	AssembleErr  error
-	ObjectErr    error // why this broker does not see objects
+	ObjectErr    error // simulates an unreachable bucket
 	Healed       []storage.SegmentID
 	Doubted      []storage.SegmentID
-	LiveSegments []storage.SegmentID // of Store
+	LiveSegments []storage.SegmentID // returned by Live
 	Listed       []storage.SegmentID
-	plane        controlplane.ControlPlane // gives watchers that nothing wakes
+	plane        controlplane.ControlPlane // provides watchers that never fire
 }
 
-// Broker answers for the replicas of one broker. Its fields are set under the Cluster's lock, by do.
+// Broker is a scripted broker. Set its fields inside Cluster.Do.
 type Broker struct {
 	w           *Cluster
 	ID          storage.BrokerID
 	Hangs       bool // its fence does not return
-	Unreachable bool // does not answer, and nobody has noticed
+	Unreachable bool // calls fail, but it is not reported offline
 	Serves      bool
-	Failed      bool // its storage has failed, and it has told so
-	Full        bool // the same of its disk
+	Failed      bool // reports failed storage
+	Full        bool // reports a full disk
 	Vote        rangelog.Vote
 	FenceErr    error
 	ExtendErr   error
 	OpenErr     error
 	Verified    wire.Prefix
-	Intact      bool // its copies are what is recorded, whatever prefix says
+	Intact      bool // its replicas match the metadata, overriding Verified
 
 	Asked, Drained, Fenced, Opened int
 	ExtendedFrom                   storage.BrokerID
 	Dropped, Sealed, Voted         []storage.SegmentID // voted: fenced
-	OpenDelay                      time.Duration       // that the disk takes for opening a replica, one after the other
-	busy                           time.Time           // until when it has to do
+	OpenDelay                      time.Duration       // time per Open; opens run sequentially
+	busy                           time.Time           // when the queued opens finish
 	ready                          map[string]time.Time
 }
 
+// New returns a cluster of the given brokers.
 func New(t testing.TB, ids ...storage.BrokerID) *Cluster {
 	w := &Cluster{
 		T: t, Self: BrokerA, machine: metadata.New(storage.CurrentLevel), Brokers: map[storage.BrokerID]*Broker{},
@@ -106,7 +107,7 @@ func New(t testing.TB, ids ...storage.BrokerID) *Cluster {
 	return w
 }
 
-// Do changes what the brokers do.
+// Do runs f with the cluster locked.
 func (w *Cluster) Do(f func()) {
 	w.Mu.Lock()
 	defer w.Mu.Unlock()
@@ -136,6 +137,7 @@ func (w *Cluster) Apply(cmd metadata.Command) (metadata.Result, error) {
 	return r, fmt.Errorf("%s: %w", r.Detail, storage.ErrConflict)
 }
 
+// MustApply is like Apply, but fails the test on an error.
 func (w *Cluster) MustApply(cmd metadata.Command) metadata.Result {
 	w.T.Helper()
 	r, err := w.Apply(cmd)
@@ -145,7 +147,7 @@ func (w *Cluster) MustApply(cmd metadata.Command) metadata.Result {
 	return r
 }
 
-// AddTopic makes a topic with one range.
+// AddTopic creates a topic with one range.
 func (w *Cluster) AddTopic(name string) *metadata.Topic {
 	w.T.Helper()
 	var uid storage.TopicUID
@@ -155,7 +157,7 @@ func (w *Cluster) AddTopic(name string) *metadata.Topic {
 	return w.Topic(uid)
 }
 
-// Topic is a topic as it is recorded now.
+// Topic returns a topic's current metadata.
 func (w *Cluster) Topic(uid storage.TopicUID) *metadata.Topic {
 	w.T.Helper()
 	t, ok := w.CachedTopicByUID(uid)
@@ -176,7 +178,7 @@ func (w *Cluster) AddOpen(t *metadata.Topic, q int, set ...storage.BrokerID) *me
 	}).Segment
 }
 
-// SetIntact says whether the copies of some brokers are what is recorded; of all, if none is named.
+// SetIntact sets Intact on the given brokers, or on all if none is given.
 func (w *Cluster) SetIntact(are bool, of ...storage.BrokerID) {
 	w.Do(func() {
 		for id, b := range w.Brokers {
@@ -196,7 +198,7 @@ func (w *Cluster) SetReplicationFactor(n int) {
 	})
 }
 
-// sealed records a sealed segment of ten records on a set.
+// AddSealed records a sealed segment of ten records.
 func (w *Cluster) AddSealed(t *metadata.Topic, set ...storage.BrokerID) *metadata.Segment {
 	w.T.Helper()
 	seg := w.AddOpen(t, 2, set...)
@@ -207,7 +209,7 @@ func (w *Cluster) AddSealed(t *metadata.Topic, set ...storage.BrokerID) *metadat
 	}).Segment
 }
 
-// Evict records an object of a segment, and that no local copy is wanted any more.
+// Evict marks a segment as tiered, with no local replicas wanted.
 func (w *Cluster) Evict(t *metadata.Topic, seg *metadata.Segment) {
 	w.T.Helper()
 	w.MustApply(&metadata.RaiseAttempt{TopicName: t.Name, Topic: t.UID, Segment: seg.ID})
@@ -215,26 +217,27 @@ func (w *Cluster) Evict(t *metadata.Topic, seg *metadata.Segment) {
 	w.MustApply(&metadata.DropLocal{TopicName: t.Name, Topic: t.UID, Segment: seg.ID, ExpectVersion: uint64(w.Segment(seg.ID).ReplicaVersion), Wanted: 0})
 }
 
-// change is the record of a sealed segment after one step of its copies.
+// Segment returns a segment's current metadata.
 func (w *Cluster) Segment(id storage.SegmentID) *metadata.Segment {
 	w.T.Helper()
 	return w.Topic(id.Range.Topic).Segment(id)
 }
 
-// called counts the calls to brokers and commands to the metadata. Called with mu held.
+// called counts a broker call or metadata command. The caller must hold mu.
 func (w *Cluster) called() {
 	if w.Calls++; w.OnCall != nil {
 		w.OnCall(w.Calls)
 	}
 }
 
+// AbsentFor returns how long a broker has been offline.
 func (w *Cluster) AbsentFor(b storage.BrokerID) time.Duration {
 	w.Mu.Lock()
 	defer w.Mu.Unlock()
 	return w.Absent[b]
 }
 
-// Candidates are the brokers for placement: absent is who has been seen to be.
+// Candidates returns the brokers for placement.
 func (w *Cluster) Candidates() (out []placement.Broker) {
 	w.Mu.Lock()
 	defer w.Mu.Unlock()
@@ -258,7 +261,7 @@ func (w *Cluster) DeclareLost(id storage.BrokerID) {
 	w.Brokers[id].Unreachable = true
 }
 
-// UpdateBroker changes what root knows of a broker.
+// UpdateBroker edits a broker's registration.
 func (w *Cluster) UpdateBroker(id storage.BrokerID, f func(*root.Broker)) {
 	w.Mu.Lock()
 	defer w.Mu.Unlock()
@@ -272,23 +275,25 @@ func (w *Cluster) UpdateBroker(id storage.BrokerID, f func(*root.Broker)) {
 	w.State = &next
 }
 
-// ControlPlane.
-
+// View returns the current metadata.
 func (w *Cluster) View() *metadata.View {
 	w.Mu.Lock()
 	defer w.Mu.Unlock()
 	return w.machine.View()
 }
 
+// CachedActiveTopic fakes the control plane method.
 func (w *Cluster) CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic, error) {
 	return w.View().ActiveTopic(uid)
 }
 
+// CachedTopicByUID fakes the control plane method.
 func (w *Cluster) CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool) {
 	t := w.View().TopicByUID(uid)
 	return t, t != nil
 }
 
+// Await fakes the control plane method.
 func (w *Cluster) Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error) {
 	for {
 		w.Mu.Lock()
@@ -305,6 +310,7 @@ func (w *Cluster) Await(ctx context.Context, uid storage.TopicUID, until func(*m
 	}
 }
 
+// CachedTopics fakes the control plane method.
 func (w *Cluster) CachedTopics(uint32) []*metadata.Topic {
 	w.Mu.Lock()
 	old := w.StaleView
@@ -315,6 +321,7 @@ func (w *Cluster) CachedTopics(uint32) []*metadata.Topic {
 	return slices.Collect(w.View().Topics)
 }
 
+// ReadTopic fakes the control plane method.
 func (w *Cluster) ReadTopic(_ context.Context, name string) (*metadata.Topic, error) {
 	w.Mu.Lock()
 	err := w.ReadErr
@@ -325,25 +332,34 @@ func (w *Cluster) ReadTopic(_ context.Context, name string) (*metadata.Topic, er
 	return nil, errors.Join(err, storage.ErrUnavailable)
 }
 
+// CachedDeleting fakes the control plane method.
 func (w *Cluster) CachedDeleting(uint32) []*metadata.Topic {
 	return slices.Collect(w.View().Deleting)
 }
 
-func (w *Cluster) Vnodes() []uint32      { return []uint32{0} }
-func (w *Cluster) Leader(uint32) bool    { return true }
+// Vnodes fakes the control plane method.
+func (w *Cluster) Vnodes() []uint32 { return []uint32{0} }
+
+// Leader fakes the control plane method.
+func (w *Cluster) Leader(uint32) bool { return true }
+
+// Full fakes the control plane method.
 func (w *Cluster) Full() <-chan struct{} { return nil }
 
+// CoordinatorOf fakes the control plane method.
 func (w *Cluster) CoordinatorOf(storage.TopicUID) (storage.BrokerID, bool) {
 	w.Mu.Lock()
 	defer w.Mu.Unlock()
 	return w.Self, true
 }
 
+// OpenSegment fakes the control plane method.
 func (w *Cluster) OpenSegment(_ context.Context, c metadata.OpenSegment) (*metadata.Segment, error) {
 	r, err := w.Apply(&c)
 	return r.Segment, err
 }
 
+// ReplaceRanges fakes the control plane method.
 func (w *Cluster) ReplaceRanges(_ context.Context, c metadata.ReplaceRanges) (*metadata.Topic, error) {
 	if w.ReplaceErr != nil {
 		return nil, w.ReplaceErr
@@ -357,6 +373,7 @@ func (w *Cluster) ReplaceRanges(_ context.Context, c metadata.ReplaceRanges) (*m
 	return w.Topic(c.Topic), nil
 }
 
+// SealSegment fakes the control plane method.
 func (w *Cluster) SealSegment(ctx context.Context, c metadata.SealSegment) (controlplane.Sealed, error) {
 	w.Do(w.called)
 	if ctx.Err() != nil {
@@ -366,6 +383,7 @@ func (w *Cluster) SealSegment(ctx context.Context, c metadata.SealSegment) (cont
 	return controlplane.Sealed{Segment: r.Segment, Next: r.Next, Already: r.Already}, err
 }
 
+// UpdateReplicas fakes the control plane method.
 func (w *Cluster) UpdateReplicas(_ context.Context, c metadata.UpdateReplicas) (*metadata.Segment, error) {
 	w.Do(func() {
 		w.Commands = append(w.Commands, fmt.Sprintf("%s %x", [...]string{metadata.ReplicaIncoming: "incoming", metadata.ReplicaConfirm: "confirm", metadata.ReplicaDrop: "drop"}[c.Change], uint64(c.Broker)))
@@ -374,17 +392,20 @@ func (w *Cluster) UpdateReplicas(_ context.Context, c metadata.UpdateReplicas) (
 	return r.Segment, err
 }
 
+// ResolveSegment fakes the control plane method.
 func (w *Cluster) ResolveSegment(_ context.Context, c metadata.ResolveSegment) (*metadata.Segment, error) {
 	c.Time = 9
 	r, err := w.Apply(&c)
 	return r.Segment, err
 }
 
+// ForgetTopic fakes the control plane method.
 func (w *Cluster) ForgetTopic(_ context.Context, name string, uid storage.TopicUID) error {
 	_, err := w.Apply(&metadata.ForgetTopic{Name: name, UID: uid})
 	return err
 }
 
+// NewNonce fakes the control plane method.
 func (w *Cluster) NewNonce() (n metadata.Nonce, _ error) {
 	w.Mu.Lock()
 	defer w.Mu.Unlock()
@@ -393,8 +414,13 @@ func (w *Cluster) NewNonce() (n metadata.Nonce, _ error) {
 	return n, nil
 }
 
-func (w *Cluster) Watch() *watch.Watcher     { return w.plane.Watch() }
+// Watch fakes the control plane method.
+func (w *Cluster) Watch() *watch.Watcher { return w.plane.Watch() }
+
+// CachedPolicy fakes the control plane method.
 func (w *Cluster) CachedPolicy() root.Policy { return w.CachedState().Policy }
+
+// CachedPolicyOf fakes the control plane method.
 func (w *Cluster) CachedPolicyOf(t *metadata.Topic) (root.Policy, bool) {
 	if t.Policy == "" {
 		return w.CachedPolicy(), true
@@ -402,15 +428,17 @@ func (w *Cluster) CachedPolicyOf(t *metadata.Topic) (root.Policy, bool) {
 	return w.CachedState().PolicyOf(t.Policy)
 }
 
+// ReadState fakes the control plane method.
 func (w *Cluster) ReadState(context.Context) (*root.State, error) { return w.CachedState(), nil }
+
+// CachedState fakes the control plane method.
 func (w *Cluster) CachedState() *root.State {
 	w.Mu.Lock()
 	defer w.Mu.Unlock()
 	return w.State
 }
 
-// Copies, Local and Store.
-
+// Heal fakes the healer method.
 func (w *Cluster) Heal(_ context.Context, seg *metadata.Segment) error {
 	w.Mu.Lock()
 	defer w.Mu.Unlock()
@@ -421,7 +449,10 @@ func (w *Cluster) Heal(_ context.Context, seg *metadata.Segment) error {
 	return w.HealErr
 }
 
+// CheckCopy fakes the healer method.
 func (w *Cluster) CheckCopy(*metadata.Segment, func(int) error) error { return nil }
+
+// Assemble fakes the healer method.
 func (w *Cluster) Assemble(_ context.Context, seg *metadata.Segment) (heal.Assembled, error) {
 	w.Mu.Lock()
 	defer w.Mu.Unlock()
@@ -433,20 +464,35 @@ func (w *Cluster) Assemble(_ context.Context, seg *metadata.Segment) (heal.Assem
 	}
 	return out, w.AssembleErr
 }
-func (w *Cluster) Serving() []replica.Load                                              { return nil }
+
+// Serving fakes the replica service method.
+func (w *Cluster) Serving() []replica.Load { return nil }
+
+// Traffic fakes the replica service method.
 func (w *Cluster) Traffic(map[storage.RangeID]bool) map[storage.RangeID]replica.Traffic { return nil }
-func (w *Cluster) Rejoin(context.Context, storage.SegmentID) error                      { return nil }
+
+// Rejoin fakes the replica service method.
+func (w *Cluster) Rejoin(context.Context, storage.SegmentID) error { return nil }
+
+// Fenced fakes the replica service method.
 func (w *Cluster) Fenced(id storage.SegmentID) bool {
 	w.Mu.Lock()
 	defer w.Mu.Unlock()
 	return slices.Contains(w.Brokers[w.Self].Voted, id)
 }
+
+// ResolveAsUnknown fakes the replica service method.
 func (w *Cluster) ResolveAsUnknown(id storage.SegmentID, _ storage.End) {
 	w.Do(func() { w.Doubted = append(w.Doubted, id) })
 }
-func (w *Cluster) Live() []storage.SegmentID          { return w.LiveSegments }
+
+// Live fakes the store method.
+func (w *Cluster) Live() []storage.SegmentID { return w.LiveSegments }
+
+// List fakes the store method.
 func (w *Cluster) List() ([]storage.SegmentID, error) { return w.Listed, nil }
 
+// ListTopic fakes the store method.
 func (w *Cluster) ListTopic(topic storage.TopicUID) (out []storage.SegmentID, err error) {
 	for _, id := range w.Listed {
 		if id.Range.Topic == topic {
@@ -456,9 +502,7 @@ func (w *Cluster) ListTopic(topic storage.TopicUID) (out []storage.SegmentID, er
 	return out, nil
 }
 
-// Replicas.
-
-// answer is whether the broker answers at all.
+// answer counts a call, or fails if the broker is unreachable.
 func (b *Broker) answer(count *int) error {
 	if b.Unreachable {
 		return fmt.Errorf("broker %s: %w", b.ID, storage.ErrUnavailable)
@@ -468,6 +512,7 @@ func (b *Broker) answer(count *int) error {
 	return nil
 }
 
+// Open fakes the replica RPC.
 func (b *Broker) Open(ctx context.Context, o wire.Open) error {
 	b.w.Mu.Lock()
 	defer b.w.Mu.Unlock()
@@ -476,7 +521,7 @@ func (b *Broker) Open(ctx context.Context, o wire.Open) error {
 		if time.Now().Before(ready) {
 			return fmt.Errorf("it is being opened: %w", storage.ErrUnavailable)
 		}
-		if !ordered { // it is done whether somebody waits or not, behind what the disk has to do already
+		if !ordered { // the open is queued and completes even if the caller gives up
 			if ready = time.Now(); ready.Before(b.busy) {
 				ready = b.busy
 			}
@@ -499,18 +544,21 @@ func (b *Broker) Open(ctx context.Context, o wire.Open) error {
 	return b.OpenErr
 }
 
+// Ask fakes the replica RPC.
 func (b *Broker) Ask(context.Context, storage.SegmentID) (bool, error) {
 	b.w.Mu.Lock()
 	defer b.w.Mu.Unlock()
 	return b.Serves, b.answer(&b.Asked)
 }
 
+// Drain fakes the replica RPC.
 func (b *Broker) Drain(context.Context, storage.SegmentID) error {
 	b.w.Mu.Lock()
 	defer b.w.Mu.Unlock()
 	return b.answer(&b.Drained)
 }
 
+// Fence fakes the replica RPC.
 func (b *Broker) Fence(ctx context.Context, id storage.SegmentID, _ []byte) (rangelog.Vote, error) {
 	b.w.Mu.Lock()
 	hangs := b.Hangs
@@ -530,6 +578,7 @@ func (b *Broker) Fence(ctx context.Context, id storage.SegmentID, _ []byte) (ran
 	return b.Vote, b.FenceErr
 }
 
+// Extend fakes the replica RPC.
 func (b *Broker) Extend(_ context.Context, _ storage.SegmentID, from storage.BrokerID, end storage.End) (storage.End, storage.Digest, error) {
 	b.w.Mu.Lock()
 	defer b.w.Mu.Unlock()
@@ -544,6 +593,7 @@ func (b *Broker) Extend(_ context.Context, _ storage.SegmentID, from storage.Bro
 	return end, b.w.Brokers[from].Vote.Digest, nil
 }
 
+// Seal fakes the replica RPC.
 func (b *Broker) Seal(_ context.Context, id storage.SegmentID, _ storage.End, _ storage.Digest) error {
 	b.w.Mu.Lock()
 	defer b.w.Mu.Unlock()
@@ -551,6 +601,7 @@ func (b *Broker) Seal(_ context.Context, id storage.SegmentID, _ storage.End, _ 
 	return nil
 }
 
+// Drop fakes the replica RPC.
 func (b *Broker) Drop(_ context.Context, id storage.SegmentID) error {
 	b.w.Mu.Lock()
 	defer b.w.Mu.Unlock()
@@ -562,6 +613,7 @@ func (b *Broker) Drop(_ context.Context, id storage.SegmentID) error {
 	return nil
 }
 
+// Prefix fakes the replica RPC.
 func (b *Broker) Prefix(_ context.Context, id storage.SegmentID, _ storage.End) (wire.Prefix, error) {
 	b.w.Mu.Lock()
 	defer b.w.Mu.Unlock()
@@ -573,7 +625,7 @@ func (b *Broker) Prefix(_ context.Context, id storage.SegmentID, _ storage.End) 
 	return wire.Prefix{Found: true, Recorded: rangelog.Recorded{End: end, Bytes: int64(bytes), Digest: digest}}, nil
 }
 
-// CountFences is how many brokers were told to fence.
+// CountFences returns the total number of Fence calls.
 func (w *Cluster) CountFences() (n int) {
 	w.Mu.Lock()
 	defer w.Mu.Unlock()

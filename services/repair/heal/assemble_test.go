@@ -14,7 +14,6 @@ import (
 	"github.com/malachilog/malachi/storage/segment/segmenttest"
 )
 
-// TestCopiesHealEachOther: copies that have rotted in different places, headers of batches included, hold the whole together, whatever lies before each place.
 func TestCopiesHealEachOther(t *testing.T) {
 	inv.Covers(t, "INV-R4", "INV-R5")
 	made, at := cuts(t, 32)
@@ -41,7 +40,7 @@ type discard struct{}
 
 func (discard) WriteAt(p []byte, _ int64) (int, error) { return len(p), nil }
 
-// TestObjectIsACopy: what an object holds is not lost, also where no broker has a copy, and one that cannot be asked is no proof of a loss.
+// An unreachable object is not evidence of loss.
 func TestObjectIsACopy(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-R13")
 	made := segmenttest.Build(t, id, 0, 5)

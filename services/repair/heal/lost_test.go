@@ -51,8 +51,7 @@ func cuts(t *testing.T, n int) (segmenttest.Sealed, []boundary) {
 	return segmenttest.Sealed{File: append(file, tally.Footer()...), End: tally.End, Bytes: tally.Pos, Digest: tally.Digest}, at
 }
 
-// TestExactlyWhatNobodyHoldsIsLost: wherever in a batch an object has rotted, that batch is lost and no other; a copy is made with a batch in its place that says so, the same
-// wherever it is made; and more that rots later is lost beside it.
+// Its placeholder batch is identical on every broker.
 func TestExactlyWhatNobodyHoldsIsLost(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-R13")
 	made, at := cuts(t, 12)
@@ -126,7 +125,6 @@ func TestExactlyWhatNobodyHoldsIsLost(t *testing.T) {
 	}
 }
 
-// TestSilentBrokerIsNamed: what a broker may hold that does not answer is no loss yet.
 func TestSilentBrokerIsNamed(t *testing.T) {
 	inv.Covers(t, "INV-R5")
 	made, at := cuts(t, 5)
@@ -141,7 +139,6 @@ func TestSilentBrokerIsNamed(t *testing.T) {
 	}
 }
 
-// TestManyAreLost: what is lost in a row takes as many batches as the limits of one ask for.
 func TestManyAreLost(t *testing.T) {
 	f := &sources{ctx: t.Context(), seg: &metadata.Segment{}, copies: []source{{object: true, raw: func(pos int64, n int) ([]byte, error) {
 		data := make([]byte, n)

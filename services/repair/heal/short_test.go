@@ -8,7 +8,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestShortenedCopiesAreHealed: a copy that has lost its footer, or part of it, has lost no record: it is mended alone, and others are healed from it.
 func TestShortenedCopiesAreHealed(t *testing.T) {
 	inv.Covers(t, "INV-R3", "INV-R4")
 	made, at := cuts(t, 12)
@@ -43,7 +42,6 @@ func TestShortenedCopiesAreHealed(t *testing.T) {
 	}
 }
 
-// TestOnlyCutRecordsAreLost: of a copy that is the only one and has lost its last records, exactly those are given up.
 func TestOnlyCutRecordsAreLost(t *testing.T) {
 	inv.Covers(t, "INV-R5")
 	made, at := cuts(t, 12)

@@ -19,7 +19,6 @@ func (d *disk) Live() []storage.SegmentID { return nil }
 
 func (d *disk) List() ([]storage.SegmentID, error) { d.lists++; return nil, nil }
 
-// TestRestingBrokerLeavesItsDisk: the own copies are listed when something is recorded, and once a minute otherwise, however many there are.
 func TestRestingBrokerLeavesItsDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var topic atomic.Pointer[metadata.Topic]

@@ -8,7 +8,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TestTurns: requests of one sender are taken in the order of their numbers; one whose predecessor never comes waits a little and no longer.
 func TestTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var all Sequencer
@@ -34,7 +33,6 @@ func TestTurns(t *testing.T) {
 	})
 }
 
-// TestTurnsAreBounded: senders are what requests claim to be from. However many there are, only so many are remembered, and who talks all the time is.
 func TestTurnsAreBounded(t *testing.T) {
 	var all Sequencer
 	all.Enter(t.Context(), 1, 1, 7)()
