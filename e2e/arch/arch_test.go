@@ -137,13 +137,13 @@ func violations(all []pkg) (out []string) {
 	return out
 }
 
-func TestArrows(t *testing.T) {
+func TestImportsFollowLayering(t *testing.T) {
 	for _, v := range violations(load(t)) {
 		t.Error(v)
 	}
 }
 
-func TestTheCheckSees(t *testing.T) {
+func TestImportCheckReportsEachViolation(t *testing.T) {
 	bad := []pkg{
 		{ImportPath: module + "/storage/journal", Imports: []string{module + "/services/rpc"}},
 		{ImportPath: module + "/services/produce", Imports: []string{module + "/services/fetch"}},

@@ -23,7 +23,7 @@ func TestForEndsWithItsContext(t *testing.T) {
 	})
 }
 
-func TestGrowingDoublesUpToItsMost(t *testing.T) {
+func TestBackoffDoublesUpToMax(t *testing.T) {
 	g := Backoff{First: 10, Most: 55}
 	for i, most := range []time.Duration{10, 20, 40, 55, 55} {
 		if d := g.Next(); d < most/2 || d > most {
@@ -33,7 +33,7 @@ func TestGrowingDoublesUpToItsMost(t *testing.T) {
 }
 
 // A full scan takes at most 1% of the time, up to the maximum interval.
-func TestAfter(t *testing.T) {
+func TestScanIntervalScalesWithScanTime(t *testing.T) {
 	for _, c := range []struct{ took, want time.Duration }{
 		{time.Millisecond, 5 * time.Second}, {100 * time.Millisecond, 10 * time.Second}, {time.Minute, time.Minute},
 	} {

@@ -16,7 +16,7 @@ import (
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 
-func TestBucketsThatMayBeNamed(t *testing.T) {
+func TestOnlyAllowedBucketsAreAccepted(t *testing.T) {
 	list := Buckets{"s3://logs/a?region=x", "s3://whole?endpoint=http://127.0.0.1:9000", "dir:/srv/malachi", "minio://127.0.0.1:9000/bkt/p?tls=false"}
 	if err := list.Check(); err != nil {
 		t.Fatal(err)
@@ -172,7 +172,7 @@ func values(m map[string]int) (out []int) {
 	return out
 }
 
-func TestFolderByItsWholePath(t *testing.T) {
+func TestDirectoryBucketRequiresAbsolutePath(t *testing.T) {
 	s, ctx := New(Deps{}), t.Context()
 	for name, call := range map[string]func() error{
 		"plan": func() error { _, err := s.PlanRestore(ctx, &v1.PlanRestoreRequest{From: "dir:here"}); return err },

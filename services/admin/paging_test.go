@@ -11,7 +11,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestPagesGoOnWhereEntriesAreGone(t *testing.T) {
+func TestPagingContinuesAfterDeletedEntry(t *testing.T) {
 	const timeline = "0000000000000000-"
 	all := []string{timeline + "2/0", timeline + "2/9", timeline + "2/10", timeline + "10/0", timeline + "10/1", "00000000000000a0-1/0"}
 	self := func(s string) string { return s }
@@ -54,7 +54,7 @@ func (*listed) Plans(_ context.Context, _ string, _ storage.ClusterID, want rest
 	return out, nil
 }
 
-func TestPlanRestoreInPages(t *testing.T) {
+func TestPlanRestoreIsPaginated(t *testing.T) {
 	s := New(Deps{Restore: &listed{plans: plans{open: map[string]int{}}}})
 	for _, size := range []int32{0, 2, 5} {
 		req := &v1.PlanRestoreRequest{From: "dir:/srv"}

@@ -17,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-func TestSettingsOnTheWire(t *testing.T) {
+func TestSettingsRoundTripThroughJSON(t *testing.T) {
 	inv.Covers(t, "INV-O1")
 	whole := reflect.TypeFor[root.Settings]()
 	seen := map[string]string{}
@@ -63,7 +63,7 @@ func TestSettingsOnTheWire(t *testing.T) {
 	}
 }
 
-func TestFaultsOfSettingsAreToldTogether(t *testing.T) {
+func TestAllInvalidSettingsAreReported(t *testing.T) {
 	some := "some"
 	ftp := "ftp://x"
 	_, err := parsePolicyChange("p", &v1.PolicySettings{Acks: &some, Placement: &some, RetentionMaxAge: &v1.MaxAge{}, RetentionMaxBytes: &v1.MaxBytes{},
@@ -100,7 +100,7 @@ func (w *world) DeletePolicy(_ context.Context, name string, _ uint64) error {
 }
 
 // Deletion also fails if usage cannot be determined.
-func TestPolicyInUseIsKept(t *testing.T) {
+func TestPolicyInUseCannotBeDeleted(t *testing.T) {
 	inv.Covers(t, "INV-O2")
 	for _, c := range []struct {
 		name    string
@@ -124,7 +124,7 @@ func TestPolicyInUseIsKept(t *testing.T) {
 	}
 }
 
-func TestEffectIsWhatTheChangeAdds(t *testing.T) {
+func TestPreviewExcludesAlreadyPendingWork(t *testing.T) {
 	m := metadata.New(storage.CurrentLevel)
 	uid := storage.TopicUID{1}
 	rid := storage.RangeID{Topic: uid}
@@ -162,7 +162,7 @@ func TestEffectIsWhatTheChangeAdds(t *testing.T) {
 	}
 }
 
-func TestFoldersOfPoliciesAreAbsolute(t *testing.T) {
+func TestPolicyDirectoriesMustBeAbsolute(t *testing.T) {
 	for url, ok := range map[string]bool{"dir:/shared": true, "dir:shared": false, "s3://logs?region=eu-central-1": true} {
 		if _, faults := parseSettings(&v1.PolicySettings{TieringBucket: &url}); (len(faults) == 0) != ok {
 			t.Errorf("%s: %v", url, faults)

@@ -10,7 +10,7 @@ import (
 )
 
 // The range count never exceeds the larger of the initial and target counts.
-func TestTowardRangesOfOneDepth(t *testing.T) {
+func TestResizeConvergesFromAnyLayout(t *testing.T) {
 	seed := rand.Uint64()
 	random := rand.New(rand.NewPCG(seed, 0))
 	for range 300 {

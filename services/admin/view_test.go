@@ -7,7 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestSilenceIsNotNo(t *testing.T) {
+func TestBlockedRangesAreUnknownWithoutLeaderResponse(t *testing.T) {
 	vnodes := []uint32{0, 1, 2, 3, 4, 5}
 	led := map[uint32]bool{0: true, 1: true, 2: true, 3: true, 5: true}
 	before := map[uint32]storage.BrokerID{0: 1, 1: 2, 2: 1, 4: 1, 5: 3}

@@ -70,7 +70,7 @@ func reason(out map[string]any) string {
 	return r
 }
 
-func TestCurlDoesTheWholeJob(t *testing.T) {
+func TestCreateProduceAndFetchOverPlainHTTP(t *testing.T) {
 	s := clienttest.Start(t)
 	if code, out := post(t, s, "AdminService/CreateTopic", `{"name":"orders","initialRanges":4}`); code != 200 {
 		t.Fatalf("%d %v", code, out)
@@ -108,7 +108,7 @@ func TestCurlDoesTheWholeJob(t *testing.T) {
 	}
 }
 
-func TestBadInput(t *testing.T) {
+func TestInvalidInputIsRejected(t *testing.T) {
 	s := clienttest.Start(t)
 	post(t, s, "AdminService/CreateTopic", `{"name":"a"}`)
 	post(t, s, "AdminService/CreateTopic", `{"name":"b"}`)
@@ -187,7 +187,7 @@ func withCodec(b []byte, codec byte) []byte {
 	return b
 }
 
-func TestEveryProtocol(t *testing.T) {
+func TestAllProtocolsStoreSameBytes(t *testing.T) {
 	s := clienttest.Start(t)
 	value, err := structpb.NewValue(map[string]any{"z": 1, "a": []any{true, nil, 0.1, 1.0, "ü\u2028\"\\\n"}})
 	if err != nil {
@@ -237,7 +237,7 @@ func TestEveryProtocol(t *testing.T) {
 	}
 }
 
-func TestFairAndOrderedOverRanges(t *testing.T) {
+func TestFetchIsFairAndOrderedAcrossRanges(t *testing.T) {
 	inv.Covers(t, "INV-C9", "INV-C8")
 	s := clienttest.Start(t)
 	c := s.Client(t)
@@ -296,7 +296,7 @@ func TestFairAndOrderedOverRanges(t *testing.T) {
 	}
 }
 
-func TestWaitIsWokenOrEnds(t *testing.T) {
+func TestLongPollWakesOnRecordOrTimesOut(t *testing.T) {
 	inv.Covers(t, "INV-C10")
 	s := clienttest.Start(t)
 	c := s.Client(t, "t")
@@ -327,7 +327,7 @@ func TestWaitIsWokenOrEnds(t *testing.T) {
 	}
 }
 
-func TestSubscribe(t *testing.T) {
+func TestSubscribeStreamsHeartbeatsAndResumes(t *testing.T) {
 	s := clienttest.Start(t)
 	c := s.Client(t, "t")
 	fetch := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient, s.URL())))
@@ -383,7 +383,7 @@ func TestSubscribe(t *testing.T) {
 	}
 }
 
-func TestRestart(t *testing.T) {
+func TestRestartLosesAndDuplicatesNothing(t *testing.T) {
 	inv.Covers(t, "INV-S16", "INV-D5")
 	s := clienttest.Start(t)
 	c := s.Client(t, "t")
@@ -433,7 +433,7 @@ func TestRestart(t *testing.T) {
 	}
 }
 
-func TestDeletedTopicNeverMeetsItsNextLife(t *testing.T) {
+func TestRecreatedTopicRejectsOldCursors(t *testing.T) {
 	s := clienttest.Start(t)
 	c := s.Client(t, "t")
 	if err := c.Produce(t.Context(), "t", client.Record{Value: []byte("old")}); err != nil {
@@ -458,7 +458,7 @@ func TestDeletedTopicNeverMeetsItsNextLife(t *testing.T) {
 	}
 }
 
-func TestProduceAnswersPerRun(t *testing.T) {
+func TestProduceReturnsResultPerRun(t *testing.T) {
 	s := clienttest.Start(t)
 	post(t, s, "AdminService/CreateTopic", `{"name":"t","initialRanges":16}`)
 	var recs []string
@@ -481,7 +481,7 @@ func TestProduceAnswersPerRun(t *testing.T) {
 	}
 }
 
-func TestOps(t *testing.T) {
+func TestOpsPortServesEndpoints(t *testing.T) {
 	s := clienttest.Start(t)
 	for ready := false; !ready; { // the replicas of the last start are looked at first, also where there are none
 		res, err := http.Get(s.OpsURL() + "/readyz")

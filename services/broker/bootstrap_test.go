@@ -51,7 +51,7 @@ func foundBeside(t *testing.T, url string) (cluster, said string) {
 	return b.Cluster(), log.String()
 }
 
-func TestFoundsBesideNothing(t *testing.T) {
+func TestBootstrapWithMissingOrEmptyBucket(t *testing.T) {
 	for _, folder := range []string{t.TempDir(), filepath.Join(t.TempDir(), "not", "there")} {
 		if _, said := foundBeside(t, "dir:"+folder); !strings.Contains(said, "bootstrapping a cluster") || strings.Contains(said, "level=WARN msg=\"the bucket") {
 			t.Errorf("%s", said)
@@ -60,7 +60,7 @@ func TestFoundsBesideNothing(t *testing.T) {
 }
 
 // The bucket names no broker to contact, so bootstrap proceeds and logs how to restore.
-func TestFoundsBesideWhatIsLost(t *testing.T) {
+func TestBootstrapWithBucketOfLostCluster(t *testing.T) {
 	lost := storage.ClusterID{7}
 	for name, record := range map[string]func(context.Context, objectstore.Bucket) error{
 		"brokers that nobody on loopback alone can be of": func(ctx context.Context, b objectstore.Bucket) error {

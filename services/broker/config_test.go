@@ -15,7 +15,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestValidateReportsEveryFault(t *testing.T) {
+func TestValidateReportsEveryError(t *testing.T) {
 	inv.Covers(t, "INV-O5")
 	if err := (Config{Data: "d"}).Validate(); err != nil {
 		t.Errorf("the defaults: %v", err)
@@ -52,7 +52,7 @@ func TestValidateReportsEveryFault(t *testing.T) {
 	}
 }
 
-func TestPathThatIsNoFolder(t *testing.T) {
+func TestInvalidDataPathIsRejected(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "file")
 	if err := os.WriteFile(file, []byte("x"), 0o600); err != nil {
 		t.Fatal(err)
@@ -66,7 +66,7 @@ func TestPathThatIsNoFolder(t *testing.T) {
 	}
 }
 
-func TestAddressesAsPeopleTypeThem(t *testing.T) {
+func TestAddressesAreNormalized(t *testing.T) {
 	clean := Config{Data: "d", Advertise: "broker1", Join: []string{"broker1:4042", "broker2:4042", "broker3:4042"}, Bootstrap: true}
 	for _, join := range [][]string{
 		{"Broker1:4042", " broker2:4042 ", "BROKER3:4042"}, {"broker1:4042", "broker2:4042", "broker2:4042", "", "broker3:4042", "broker1:4042"},
@@ -86,7 +86,7 @@ func TestAddressesAsPeopleTypeThem(t *testing.T) {
 	}
 }
 
-func TestNameIsAdvertised(t *testing.T) {
+func TestHostnameIsAdvertisedWithTLS(t *testing.T) {
 	on := func(api, others, ca string) Config {
 		return Config{API: api + ":1", Ops: others + ":2", RPC: others + ":3", Raft: others + ":4", Gossip: others + ":5", TLS: transport.Files{CA: ca}}.WithDefaults()
 	}

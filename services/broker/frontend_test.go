@@ -35,7 +35,7 @@ func get(t *testing.T, url string) (int, string) {
 	}
 }
 
-func TestWaitingBrokerAnswers(t *testing.T) {
+func TestWaitingBrokerIsLiveButNotReady(t *testing.T) {
 	var ports []string
 	for range 3 {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -92,7 +92,7 @@ func TestWaitingBrokerAnswers(t *testing.T) {
 }
 
 // This keeps cluster-wide sums correct. A full Raft disk also counts as a full disk.
-func TestGaugesOfThisBroker(t *testing.T) {
+func TestGaugesCountOnlyLocalWork(t *testing.T) {
 	if n := countCoordinatedTopics([]controlplane.VnodeStatus{{Topics: 1, Leader: true}, {Topics: 2, HasLeader: true}, {Topics: 4, Leader: true}}); n != 5 {
 		t.Errorf("it coordinates %d topics", n)
 	}

@@ -7,7 +7,7 @@ import (
 	"github.com/malachilog/malachi/client/clienttest"
 )
 
-func TestCurlSharesATopic(t *testing.T) {
+func TestPollingConsumersShareTopicAndRebalance(t *testing.T) {
 	s := clienttest.Start(t)
 	if code, out := post(t, s, "AdminService/CreateTopic", `{"name":"orders","initialRanges":4}`); code != 200 {
 		t.Fatalf("%d %v", code, out)
@@ -73,7 +73,7 @@ func TestCurlSharesATopic(t *testing.T) {
 	}
 }
 
-func TestGroupRefuses(t *testing.T) {
+func TestInvalidGroupRequestsChangeNothing(t *testing.T) {
 	s := clienttest.Start(t)
 	for _, name := range []string{"orders", "others"} {
 		if code, out := post(t, s, "AdminService/CreateTopic", fmt.Sprintf(`{"name":%q,"initialRanges":2}`, name)); code != 200 {

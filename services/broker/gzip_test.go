@@ -17,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-func TestGzipRequests(t *testing.T) {
+func TestGzipRequestsAreAcceptedWithinSizeLimit(t *testing.T) {
 	s := clienttest.Start(t)
 	for name, o := range map[string][]connecthttp.Option{"connect": nil, "json": {connecthttp.WithProtoJSON()}, "grpc": {connecthttp.WithGRPC()}, "grpcweb": {connecthttp.WithGRPCWeb()}} {
 		c := connect.NewClient(connecthttp.NewTransport(&http.Client{Transport: h2()}, s.URL(), append(o, connecthttp.WithSendGzip())...))

@@ -21,7 +21,7 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-func TestRefusalsNameLimitAndRecord(t *testing.T) {
+func TestRejectionsNameLimitAndRecord(t *testing.T) {
 	s := clienttest.Start(t)
 	s.Client(t, "t")
 	x := func(n int) string { return strings.Repeat("x", n) }

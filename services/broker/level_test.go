@@ -10,7 +10,7 @@ import (
 	"github.com/malachilog/malachi/storage/datadir"
 )
 
-func TestFolderNamesTheLevel(t *testing.T) {
+func TestDataDirRecordsFeatureLevelBeforeServing(t *testing.T) {
 	inv.Covers(t, "INV-M10")
 	cfg := config(t.TempDir())
 	_, stop := serve(t, cfg)

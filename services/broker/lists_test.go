@@ -10,7 +10,7 @@ import (
 	"github.com/malachilog/malachi/client/clienttest"
 )
 
-func TestListsHavePages(t *testing.T) {
+func TestListsSupportOptionalPagination(t *testing.T) {
 	admin := clienttest.Start(t).Client(t).Admin()
 	if _, err := admin.CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: "t", InitialRanges: 16}); err != nil {
 		t.Fatal(err)
@@ -49,7 +49,7 @@ func TestListsHavePages(t *testing.T) {
 	}
 }
 
-func TestCreatePolicyAgain(t *testing.T) {
+func TestCreatePolicyIsIdempotent(t *testing.T) {
 	admin := clienttest.Start(t).Client(t).Admin()
 	one := int32(1)
 	create := func(name, nonce string) error {
@@ -71,7 +71,7 @@ func TestCreatePolicyAgain(t *testing.T) {
 	}
 }
 
-func TestPreviewOfANewPolicy(t *testing.T) {
+func TestPreviewValidatesNewPolicyWithoutCreatingIt(t *testing.T) {
 	c := clienttest.Start(t).Client(t)
 	preview := func(name string, copies int32) error {
 		_, err := c.Admin().PreviewPolicy(t.Context(), &v1.PreviewPolicyRequest{Name: name, Create: true, Settings: &v1.PolicySettings{ReplicationFactor: &copies}})

@@ -14,7 +14,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-func TestPageForPeople(t *testing.T) {
+func TestStatusPageListsTopicsWithoutActiveContent(t *testing.T) {
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	const topics = 120

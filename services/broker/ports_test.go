@@ -8,7 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestAnotherFreePort(t *testing.T) {
+func TestPortConflictIsRetriedOnlyForAutomaticPorts(t *testing.T) {
 	taken := fmt.Errorf("raft: %w", ErrPortInUse)
 	free, fixed := Config{Raft: "127.0.0.1:0", Gossip: "127.0.0.1:4044"}, Config{Raft: "127.0.0.1:4043", Gossip: "127.0.0.1:4044"}
 	for name, c := range map[string]struct {

@@ -21,7 +21,7 @@ import (
 	"github.com/malachilog/malachi/services/broker"
 )
 
-func TestBrokenGossipStopsNothing(t *testing.T) {
+func TestBrokersServeDespiteGossipKeyMismatch(t *testing.T) {
 	inv.Covers(t, "INV-M16")
 	files, pool := certificates(t)
 	keys := []string{keyFile(t, 1), keyFile(t, 1), keyFile(t, 1)}

@@ -101,7 +101,7 @@ func TestSplitAndMergeUnderLoad(t *testing.T) {
 }
 
 // A topic whose load has a single key is not split.
-func TestTopicGrowsWithItsLoad(t *testing.T) {
+func TestBusyTopicSplitsUpToPolicyLimit(t *testing.T) {
 	cfg := config(t.TempDir())
 	cfg.SplitAfter = 300 * time.Millisecond
 	c, stop := serve(t, cfg)
@@ -138,7 +138,7 @@ func TestTopicGrowsWithItsLoad(t *testing.T) {
 	}
 }
 
-func TestOrderWhileLanesFollow(t *testing.T) {
+func TestPipelinedProducerKeepsOrderAcrossResize(t *testing.T) {
 	inv.Covers(t, "INV-C5")
 	c := clienttest.Start(t).Client(t, "orders")
 	const keys = 50

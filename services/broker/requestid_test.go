@@ -16,7 +16,7 @@ import (
 	"github.com/malachilog/malachi/services/broker"
 )
 
-func TestRequestsHaveAnID(t *testing.T) {
+func TestRequestIDMatchesInResponseErrorAndLog(t *testing.T) {
 	said := &logs{}
 	b, err := broker.Open(t.Context(), config(t.TempDir()), slog.New(slog.NewTextHandler(said, &slog.HandlerOptions{Level: slog.LevelDebug})))
 	if err != nil {

@@ -65,7 +65,7 @@ func serve(t *testing.T, cfg broker.Config) (c *client.Client, stop func()) {
 	}
 }
 
-func TestRollOnSize(t *testing.T) {
+func TestSegmentsRollOnSizeWithoutGaps(t *testing.T) {
 	inv.Covers(t, "INV-D4", "INV-D2")
 	cfg := config(t.TempDir())
 	cfg.SegmentMaxBytes = 1 << 20
@@ -141,7 +141,7 @@ func readAll(t *testing.T, c *client.Client, records, size int) {
 	}
 }
 
-func TestConfigFaultsAreToldTogether(t *testing.T) {
+func TestAllConfigErrorsAreReported(t *testing.T) {
 	inv.Covers(t, "INV-O5")
 	_, err := broker.Open(t.Context(), broker.Config{API: "nonsense", Ops: "0.0.0.0:4041", SegmentMaxBytes: 5, JournalFileBytes: 7}, slog.New(slog.DiscardHandler))
 	if !errors.Is(err, storage.ErrInvalid) {
@@ -154,7 +154,7 @@ func TestConfigFaultsAreToldTogether(t *testing.T) {
 	}
 }
 
-func TestFolderRefusals(t *testing.T) {
+func TestUnusableDataDirsAreRejected(t *testing.T) {
 	cfg := config(t.TempDir())
 	_, stop := serve(t, cfg)
 	if _, err := broker.Open(t.Context(), cfg, slog.New(slog.DiscardHandler)); !errors.Is(err, storage.ErrDataDirRefused) {

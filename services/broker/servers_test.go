@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-func TestClientsLearnTheBrokers(t *testing.T) {
+func TestClientsDiscoverBrokersAndPrimaries(t *testing.T) {
 	files, pool := certificates(t)
 	keys := keyFile(t, 7)
 	brokers, _ := secured(t, files, []string{keys, keys, keys}, &logs{})

@@ -10,7 +10,7 @@ import (
 )
 
 // This prevents DNS rebinding. With allowed_hosts, it applies to every listener.
-func TestOtherNamesAreRefusedOnLoopback(t *testing.T) {
+func TestUnknownHostHeaderIsRejectedOnLoopback(t *testing.T) {
 	for _, c := range []struct {
 		listen, host string
 		good         bool
@@ -55,7 +55,7 @@ func TestOtherNamesAreRefusedOnLoopback(t *testing.T) {
 	}
 }
 
-func TestAllowedOrigins(t *testing.T) {
+func TestOnlyAllowedOriginsPassCORS(t *testing.T) {
 	cfg := config(t.TempDir())
 	cfg.AllowedOrigins = []string{"https://App.example.net:443/"}
 	client, stop := serve(t, cfg)

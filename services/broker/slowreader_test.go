@@ -16,7 +16,7 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-func TestReaderThatTakesNothing(t *testing.T) {
+func TestStalledSubscriberDoesNotBlockWrites(t *testing.T) {
 	inv.Covers(t, "INV-G6", "INV-G7")
 	s := clienttest.Start(t)
 	c := s.Client(t, "orders")

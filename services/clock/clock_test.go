@@ -9,7 +9,7 @@ import (
 )
 
 // A long outage is indistinguishable from a clock that was slow, regardless of later uptime.
-func TestClockThatJumped(t *testing.T) {
+func TestClockJumpIsDetected(t *testing.T) {
 	inv.Covers(t, "INV-T12")
 	start := time.Now()
 	at := func(d time.Duration) storage.Time { return storage.Time(start.Add(d).UnixNano()) }

@@ -334,7 +334,7 @@ func (cl *cluster) agree(topics map[string]storage.TopicUID) {
 	}
 }
 
-func TestGrowth(t *testing.T) {
+func TestClusterGrowsFromOneBroker(t *testing.T) {
 	cl := newCluster(t)
 	first := cl.add()
 	cl.start(first)
@@ -410,7 +410,7 @@ func three(t *testing.T) *cluster {
 	return cl
 }
 
-func TestKilledLeader(t *testing.T) {
+func TestRequestsSurviveLeaderCrash(t *testing.T) {
 	cl := three(t)
 	topics := map[string]storage.TopicUID{}
 	for round := range 3 {
@@ -493,7 +493,7 @@ func (cl *cluster) remove(by, p *peer) {
 	}, func() string { return err.Error() })
 }
 
-func TestReplacedByCommand(t *testing.T) {
+func TestRemovedVoterIsReplaced(t *testing.T) {
 	inv.Covers(t, "INV-M6")
 	cl := three(t)
 	topics := map[string]storage.TopicUID{"before": cl.nodes[1].create("before").UID}
@@ -531,7 +531,7 @@ func TestReplacedByCommand(t *testing.T) {
 	}
 }
 
-func TestReplacedAfterAbsence(t *testing.T) {
+func TestOfflineVoterIsReplacedAndRejoins(t *testing.T) {
 	inv.Covers(t, "INV-M6", "INV-M8")
 	cl := newCluster(t).everywhere(func(c *Config) { c.ReplaceAfter = 3 * time.Second })
 	for range 3 {
@@ -565,7 +565,7 @@ func TestReplacedAfterAbsence(t *testing.T) {
 	cl.agree(topics)
 }
 
-func TestReplacedWhileRunning(t *testing.T) {
+func TestPartitionedVoterRejoinsWithoutRestart(t *testing.T) {
 	inv.Covers(t, "INV-M15")
 	cl := newCluster(t).everywhere(func(c *Config) { c.ReplaceAfter = time.Second })
 	for range 4 {
@@ -598,7 +598,7 @@ func TestReplacedWhileRunning(t *testing.T) {
 	cl.agree(topics)
 }
 
-func TestWipedBrokerJoinsAnew(t *testing.T) {
+func TestWipedBrokerJoinsWithNewID(t *testing.T) {
 	inv.Covers(t, "INV-D9", "INV-M5")
 	cl := three(t)
 	topics := map[string]storage.TopicUID{"before": cl.nodes[1].create("before").UID}
@@ -637,7 +637,7 @@ func TestLostReplicaIsRefused(t *testing.T) {
 	cl.nodes[0].create("after")
 }
 
-func TestGroupWithoutQuorumKeepsOnlyItsTopicsAway(t *testing.T) {
+func TestShardWithoutQuorumAffectsOnlyItsTopics(t *testing.T) {
 	inv.Covers(t, "INV-M15")
 	cl := newCluster(t).everywhere(func(c *Config) { c.Vnodes, c.ReplaceAfter = 16, time.Second })
 	for range 5 {
@@ -711,7 +711,7 @@ func (cl *cluster) pair() (a, b *peer) {
 	return nil, nil
 }
 
-func TestJoinBySnapshot(t *testing.T) {
+func TestBrokersJoinFromSnapshotAfterCompaction(t *testing.T) {
 	cl := newCluster(t).everywhere(func(c *Config) { c.SnapshotEntries, c.Vnodes = 10, 1 })
 	cl.start(cl.add())
 	topics := map[string]storage.TopicUID{}
@@ -740,7 +740,7 @@ func TestJoinBySnapshot(t *testing.T) {
 	cl.agree(topics)
 }
 
-func TestMutualTLS(t *testing.T) {
+func TestRaftPortRequiresClientCertificate(t *testing.T) {
 	cl := newCluster(t)
 	cl.tls = certificates(t)
 	for range 3 {
@@ -794,7 +794,7 @@ func certificates(t *testing.T) rafttransport.Security {
 	return source
 }
 
-func TestPolicyAndLevel(t *testing.T) {
+func TestFollowerCanChangePolicyAndFeatureLevel(t *testing.T) {
 	inv.Covers(t, "INV-M10", "INV-M12")
 	cl := three(t)
 	ctx, c := t.Context(), cl.nodes[2].cp
@@ -885,7 +885,7 @@ func namedPolicies(t *testing.T, cl *cluster) {
 	}
 }
 
-func TestRemovedWhileRunning(t *testing.T) {
+func TestRemovedBrokerStops(t *testing.T) {
 	cl := three(t)
 	cl.start(cl.add())
 	cl.settled(3, 1)
@@ -911,7 +911,7 @@ func TestRemovedWhileRunning(t *testing.T) {
 	cl.nodes[1].create("after")
 }
 
-func TestShrinkWhileRead(t *testing.T) {
+func TestShrinkToOneVoterDuringReadKeepsReplicating(t *testing.T) {
 	inv.Covers(t, "INV-M14")
 	cl := three(t)
 	topics := map[string]storage.TopicUID{"before": cl.nodes[0].create("before").UID}
@@ -955,7 +955,7 @@ func (p *peer) openAlone(t *testing.T) (*ControlPlane, error) {
 	return cp, err
 }
 
-func TestJoinIsCutOff(t *testing.T) {
+func TestInterruptedJoinResumes(t *testing.T) {
 	cl := newCluster(t)
 	cl.start(cl.add())
 	topics := map[string]storage.TopicUID{"a": cl.nodes[0].create("a").UID}

@@ -185,7 +185,7 @@ func TestTopicsSurviveARestart(t *testing.T) {
 	}
 }
 
-func TestRecordedRingWins(t *testing.T) {
+func TestStoredRingOverridesConfig(t *testing.T) {
 	inv.Covers(t, "INV-M5")
 	n := newNode(t)
 	c := n.start()
@@ -270,7 +270,7 @@ func TestConcurrentCreatesOfOneName(t *testing.T) {
 	}
 }
 
-func TestLostReply(t *testing.T) {
+func TestRetryAfterLostResponseIsIdempotent(t *testing.T) {
 	inv.Covers(t, "INV-M12")
 	n := newNode(t)
 	c := n.start()
@@ -317,7 +317,7 @@ func TestLostReply(t *testing.T) {
 	}
 }
 
-func TestListIsWholeOrNothing(t *testing.T) {
+func TestListIsNeverPartial(t *testing.T) {
 	inv.Covers(t, "INV-C1", "INV-C2")
 	n := newNode(t)
 	n.cfg.CommandTimeout = 500 * time.Millisecond
@@ -620,7 +620,7 @@ func TestCloseUnderLoad(t *testing.T) {
 	}
 }
 
-func TestImportWithALongHistory(t *testing.T) {
+func TestImportAcceptsMaximumRangeHistory(t *testing.T) {
 	n := newNode(t)
 	c := n.start()
 	uid := storage.TopicUID{7}

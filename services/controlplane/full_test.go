@@ -37,7 +37,7 @@ func fill(t *testing.T, path string) {
 }
 
 // Creations are rejected while other writes use the reserve. Once that is exhausted, the log blocks and reads continue.
-func TestFullDisk(t *testing.T) {
+func TestRaftLogSurvivesFullDisk(t *testing.T) {
 	inv.Covers(t, "INV-R7", "INV-R15")
 	disk := t.TempDir()
 	if err := unix.Mount("tmpfs", disk, "tmpfs", 0, "size=128m"); err != nil {

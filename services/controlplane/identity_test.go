@@ -22,7 +22,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestAnotherPortAndHostName(t *testing.T) {
+func TestRestartWithNewAddressAndHostname(t *testing.T) {
 	n := newNode(t)
 	n.cfg.RaftAddress = "127.0.0.1:0"
 	c := n.start()
@@ -88,7 +88,7 @@ func TestAnotherPortAndHostName(t *testing.T) {
 	}
 }
 
-func TestFoldersThatAreNotOurs(t *testing.T) {
+func TestForeignDirectoriesAreRejected(t *testing.T) {
 	inv.Covers(t, "INV-M11", "INV-R11")
 	n := newNode(t)
 	n.id.Bootstrapping = false
@@ -163,7 +163,7 @@ func TestRolledBackOrClonedDiskIsRefused(t *testing.T) {
 	}
 }
 
-func TestOneOfAFolderAndItsCopyIsRegistered(t *testing.T) {
+func TestOnlyOneOfTwoClonesRegisters(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	c := newNode(t).start()
 	ask := func(start byte, boot storage.Boot, level storage.Level) error {
@@ -192,7 +192,7 @@ func TestOneOfAFolderAndItsCopyIsRegistered(t *testing.T) {
 	}
 }
 
-func TestLostReplicaIsNotMadeAnew(t *testing.T) {
+func TestLostReplicaIsNotRecreated(t *testing.T) {
 	n := newNode(t)
 	c := n.start()
 	n.create(c, "orders")
@@ -363,7 +363,7 @@ func TestConfigValidate(t *testing.T) {
 	}
 }
 
-func TestDamagedRaftFolderIsRefused(t *testing.T) {
+func TestCorruptRaftDirIsRejectedWithoutPanic(t *testing.T) {
 	n := newNode(t)
 	c := n.start()
 	n.create(c, "orders")
@@ -393,7 +393,7 @@ func TestDamagedRaftFolderIsRefused(t *testing.T) {
 	_ = c.Close()
 }
 
-func TestLibrarysRecordCutOff(t *testing.T) {
+func TestTruncatedStatusFileIsRewritten(t *testing.T) {
 	n := newNode(t)
 	c := n.start()
 	n.create(c, "orders")

@@ -11,7 +11,7 @@ import (
 )
 
 // Below the required feature level, the topic is imported without them and the caller is told.
-func TestGroupsOfAnImport(t *testing.T) {
+func TestImportIncludesConsumerGroups(t *testing.T) {
 	n := newNode(t)
 	n.deps.Level = storage.FirstLevel
 	_ = n.start().Close()

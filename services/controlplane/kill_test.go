@@ -16,7 +16,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// victim is what the child process of TestKilledAtAnyTime does: found or reopen, register, then create topics and print each name
+// victim is what the child process of TestAcknowledgedTopicsSurviveRepeatedKills does: found or reopen, register, then create topics and print each name
 // once its creation was answered, until it is killed.
 func victim(dir string, boot storage.Boot) error {
 	ctx := context.Background()
@@ -39,7 +39,7 @@ func victim(dir string, boot storage.Boot) error {
 }
 
 // Kills happen during bootstrap and topic creation. The cluster ID must never change.
-func TestKilledAtAnyTime(t *testing.T) {
+func TestAcknowledgedTopicsSurviveRepeatedKills(t *testing.T) {
 	if dir := os.Getenv("MALACHI_TEST_VICTIM"); dir != "" {
 		boot, err := strconv.ParseUint(os.Getenv("MALACHI_TEST_BOOT"), 10, 64)
 		if err == nil {
@@ -90,7 +90,7 @@ func TestKilledAtAnyTime(t *testing.T) {
 // complained of.
 func killed(t *testing.T, dir string, boot int, wait time.Duration, load int) (lines []string, stderr string) {
 	t.Helper()
-	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestKilledAtAnyTime$")
+	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestAcknowledgedTopicsSurviveRepeatedKills$")
 	cmd.Env = append(os.Environ(), "MALACHI_TEST_VICTIM="+dir, "MALACHI_TEST_BOOT="+strconv.Itoa(boot))
 	var complaints strings.Builder
 	cmd.Stderr = &complaints

@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestWayBackUntilTheLevelIsRaised(t *testing.T) {
+func TestDowngradeWorksUntilFeatureLevelIsRaised(t *testing.T) {
 	inv.Covers(t, "INV-M10", "INV-O8")
 	n := newNode(t)
 	n.cfg.SnapshotEntries = 10 // so that there are snapshots of each build
@@ -72,7 +72,7 @@ func TestWayBackUntilTheLevelIsRaised(t *testing.T) {
 	}
 }
 
-func TestPreviewRefusesWhatALowerLevelLacks(t *testing.T) {
+func TestPreviewRejectsSettingsAboveFeatureLevel(t *testing.T) {
 	n := newNode(t)
 	n.deps.Level = storage.FirstLevel
 	_ = n.start().Close()

@@ -29,7 +29,7 @@ func markRebuilt(r recovery.Report) (recovery.Metadata, error) {
 	return recovery.Metadata{Root: &st}, nil
 }
 
-func TestRecover(t *testing.T) {
+func TestRecoverFromOneSurvivingVoter(t *testing.T) {
 	inv.Covers(t, "INV-M14")
 	cl := three(t)
 	topics := map[string]storage.TopicUID{}
@@ -91,7 +91,7 @@ func TestRecover(t *testing.T) {
 	}
 }
 
-func TestRecoverFromAFollower(t *testing.T) {
+func TestRecoverFromNonVoter(t *testing.T) {
 	inv.Covers(t, "INV-M14")
 	cl := newCluster(t)
 	for range 5 {

@@ -24,7 +24,7 @@ func (p *peer) moved() {
 	p.cfg.Dir = to
 }
 
-func TestMovedFolderSendsSnapshots(t *testing.T) {
+func TestMovedDirectorySendsSnapshots(t *testing.T) {
 	inv.Covers(t, "INV-M15")
 	cl := newCluster(t).everywhere(func(c *Config) { c.SnapshotEntries, c.Vnodes = 30, 1 })
 	first := cl.add()
@@ -42,7 +42,7 @@ func TestMovedFolderSendsSnapshots(t *testing.T) {
 	cl.agree(topics)
 }
 
-func TestRecoverAMovedFolder(t *testing.T) {
+func TestRecoverMovedDirectory(t *testing.T) {
 	cl := newCluster(t).everywhere(func(c *Config) { c.SnapshotEntries, c.Vnodes = 30, 1 })
 	for range 3 {
 		cl.start(cl.add())
@@ -68,7 +68,7 @@ func TestRecoverAMovedFolder(t *testing.T) {
 	cl.agree(topics)
 }
 
-func TestRecoverAQuietFolder(t *testing.T) {
+func TestRecoverWithNoEntriesSinceSnapshot(t *testing.T) {
 	cl := newCluster(t).everywhere(func(c *Config) { c.SnapshotEntries, c.Vnodes = 30, 1 })
 	for range 3 {
 		cl.start(cl.add())
@@ -96,7 +96,7 @@ func TestRecoverAQuietFolder(t *testing.T) {
 	}
 }
 
-func TestForeignFoldersStay(t *testing.T) {
+func TestUnrelatedSubdirectoriesAreLeftAlone(t *testing.T) {
 	inv.Covers(t, "INV-R16")
 	n := newNode(t)
 	foreign := filepath.Join(n.cfg.Dir, "photos")

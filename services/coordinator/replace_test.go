@@ -80,7 +80,7 @@ func TestWritersWaitForASplit(t *testing.T) {
 	})
 }
 
-func TestRefusedSplitClosesNothing(t *testing.T) {
+func TestRejectedSplitSealsNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		topic := w.AddTopic("orders")
@@ -97,7 +97,7 @@ func TestRefusedSplitClosesNothing(t *testing.T) {
 	})
 }
 
-func TestCoordinatorThatStopsAnswering(t *testing.T) {
+func TestCallEndsWhenCoordinatorChanges(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB)
@@ -113,7 +113,7 @@ func TestCoordinatorThatStopsAnswering(t *testing.T) {
 	})
 }
 
-func TestSplitWithoutItsPolicy(t *testing.T) {
+func TestSplitWithMissingPolicyUsesParentSettings(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		topic := w.AddTopic("orders")
@@ -132,7 +132,7 @@ func TestSplitWithoutItsPolicy(t *testing.T) {
 	})
 }
 
-func TestMergeThatFindsOneHalf(t *testing.T) {
+func TestFailedMergeReopensHealthyRange(t *testing.T) {
 	inv.Covers(t, "INV-S18")
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB)

@@ -49,7 +49,7 @@ func ended(t *testing.T, done <-chan error) {
 }
 
 // With one of three brokers unreachable, the other two are brought to the same end and one of them becomes the next primary.
-func TestPassOverThree(t *testing.T) {
+func TestSealUsesHighestEndOfQuorum(t *testing.T) {
 	inv.Covers(t, "INV-S3", "INV-S12")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -81,7 +81,7 @@ func TestPassOverThree(t *testing.T) {
 	})
 }
 
-func TestPassLeavesThePrimaryThatServes(t *testing.T) {
+func TestHealthyPrimaryIsNotFenced(t *testing.T) {
 	inv.Covers(t, "INV-S7")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -104,7 +104,7 @@ func TestPassLeavesThePrimaryThatServes(t *testing.T) {
 	})
 }
 
-func TestDamagedVoteFillsNoQuorum(t *testing.T) {
+func TestDamagedReplicaDoesNotCountTowardQuorum(t *testing.T) {
 	inv.Covers(t, "INV-S17")
 	for _, fault := range []error{storage.ErrDamaged, storage.ErrStorageFailed} {
 		bubble(t, func(t *testing.T) {
@@ -135,7 +135,7 @@ func TestDamagedVoteFillsNoQuorum(t *testing.T) {
 	}
 }
 
-func TestBlockedRangeIsToldAndComesBack(t *testing.T) {
+func TestBlockedRangeReportsReasonAndRecovers(t *testing.T) {
 	inv.Covers(t, "INV-S11", "INV-S6")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -167,7 +167,7 @@ func TestBlockedRangeIsToldAndComesBack(t *testing.T) {
 	})
 }
 
-func TestPassEndsWhenARacerWasFirst(t *testing.T) {
+func TestSealEndsWhenAnotherCoordinatorSealsFirst(t *testing.T) {
 	inv.Covers(t, "INV-S11")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -197,7 +197,7 @@ func TestPassEndsWhenARacerWasFirst(t *testing.T) {
 	})
 }
 
-func TestWhoWaitsForABlockedRangeIsTold(t *testing.T) {
+func TestProduceToBlockedRangeReturnsReason(t *testing.T) {
 	inv.Covers(t, "INV-S11")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -223,7 +223,7 @@ func TestWhoWaitsForABlockedRangeIsTold(t *testing.T) {
 	})
 }
 
-func TestFewerThanTheQuorumWaitForMore(t *testing.T) {
+func TestSealWaitsBrieflyForWriteQuorum(t *testing.T) {
 	inv.Covers(t, "INV-S12")
 	for _, comesBack := range []bool{false, true} {
 		bubble(t, func(t *testing.T) {
@@ -299,7 +299,7 @@ func TestThinSealAcknowledgesNothing(t *testing.T) {
 	}
 }
 
-func TestAbandonedSegmentRefusesWhatWaits(t *testing.T) {
+func TestAbandonedSegmentRejectsPendingAppends(t *testing.T) {
 	inv.Covers(t, "INV-M12")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -324,7 +324,7 @@ func TestAbandonedSegmentRefusesWhatWaits(t *testing.T) {
 	})
 }
 
-func TestOnlyTheCoordinatorRunsAPass(t *testing.T) {
+func TestOnlyCoordinatorSeals(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
@@ -347,7 +347,7 @@ func TestOnlyTheCoordinatorRunsAPass(t *testing.T) {
 	})
 }
 
-func TestMinReplicas(t *testing.T) {
+func TestSegmentNeverOpensBelowMinReplicas(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		w.Do(func() { w.State.Policy.MinReplicas = 3 })
@@ -369,7 +369,7 @@ func TestMinReplicas(t *testing.T) {
 	})
 }
 
-func TestHolderThatCannotShipLosesItsVote(t *testing.T) {
+func TestReplicaThatCannotSendDataLosesVote(t *testing.T) {
 	inv.Covers(t, "INV-S12", "INV-R4")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -414,7 +414,7 @@ func headed(t *testing.T, w *world, by storage.BrokerID) *metadata.Topic {
 }
 
 // For 30 seconds, such a broker is never the primary, and is a follower only if there is no alternative.
-func TestNextHeadAvoidsWhoFailed(t *testing.T) {
+func TestPlacementAvoidsRecentlyFailedBrokers(t *testing.T) {
 	inv.Covers(t, "INV-S10")
 	faults := map[string]func(w *world, c *Coordinator, seg *metadata.Segment) replication.Reason{
 		"silent": func(w *world, _ *Coordinator, _ *metadata.Segment) replication.Reason {
@@ -466,7 +466,7 @@ func TestNextHeadAvoidsWhoFailed(t *testing.T) {
 }
 
 // One unresponsive follower is tolerated.
-func TestOpenThatIsNotConfirmedIsPlacedElsewhere(t *testing.T) {
+func TestUnconfirmedOpenIsPlacedElsewhere(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
 		c := w.coordinator()
@@ -496,7 +496,7 @@ func TestOpenThatIsNotConfirmedIsPlacedElsewhere(t *testing.T) {
 }
 
 // A range with no earlier segment is blocked instead.
-func TestRangeOfAnUnresolvedPolicyGoesOn(t *testing.T) {
+func TestMissingPolicyReusesLastSegmentSettings(t *testing.T) {
 	inv.Covers(t, "INV-O2")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -524,7 +524,7 @@ func TestRangeOfAnUnresolvedPolicyGoesOn(t *testing.T) {
 	})
 }
 
-func TestRangeIsBlockedByWhatIsSoNow(t *testing.T) {
+func TestBlockedStatusRefreshesWithoutWrites(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
@@ -550,7 +550,7 @@ func TestRangeIsBlockedByWhatIsSoNow(t *testing.T) {
 	})
 }
 
-func TestReasonsReadAlike(t *testing.T) {
+func TestSealReasonNamesMatchInMetadataAndLog(t *testing.T) {
 	for why, recorded := range sealReasons {
 		if recorded.String() != string(why) {
 			t.Errorf("the log says %s, the record %s", why, recorded)
@@ -562,7 +562,7 @@ func TestReasonsReadAlike(t *testing.T) {
 }
 
 // Offsets that may have been lost are never reused.
-func TestOpenSegmentIsGivenUpOnlyWithoutItsBrokers(t *testing.T) {
+func TestForcedSealRequiresDecommissionedBrokers(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-S5")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -612,7 +612,7 @@ func TestOpenSegmentIsGivenUpOnlyWithoutItsBrokers(t *testing.T) {
 	})
 }
 
-func TestDisksThatWereGivenUpBlockNothing(t *testing.T) {
+func TestBrokersDeclaredLostDoNotBlockSeals(t *testing.T) {
 	inv.Covers(t, "INV-R5")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)

@@ -29,7 +29,7 @@ func (w *world) all(f func(b *fakecluster.Broker)) {
 	})
 }
 
-func TestBlockedRangesHoldUpNoOthers(t *testing.T) {
+func TestBlockedRangesDoNotDelayOtherSeals(t *testing.T) {
 	inv.Covers(t, "INV-S18")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
@@ -53,7 +53,7 @@ func TestBlockedRangesHoldUpNoOthers(t *testing.T) {
 }
 
 // The coordinator fenced the replicas but never committed the seal, and no client is writing.
-func TestPassWithoutARecordIsTakenUp(t *testing.T) {
+func TestUnrecordedSealIsResumed(t *testing.T) {
 	inv.Covers(t, "INV-S18")
 	for _, primary := range []storage.BrokerID{brokerA, brokerB} {
 		bubble(t, func(t *testing.T) {
@@ -122,7 +122,7 @@ func TestSlowDisksOpenEachSegmentOnce(t *testing.T) {
 	})
 }
 
-func TestFullDisksAreToldAsFull(t *testing.T) {
+func TestFullDisksAreReportedAsFull(t *testing.T) {
 	inv.Covers(t, "INV-R7")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -143,7 +143,7 @@ func TestFullDisksAreToldAsFull(t *testing.T) {
 	})
 }
 
-func TestFailedStorageCountsForNothing(t *testing.T) {
+func TestBrokerWithFailedStorageIsExcluded(t *testing.T) {
 	inv.Covers(t, "INV-S19")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -166,7 +166,7 @@ func TestFailedStorageCountsForNothing(t *testing.T) {
 	})
 }
 
-func TestFullHeadIsPassedBy(t *testing.T) {
+func TestFullPrimaryIsReplacedIfAnotherHasSpace(t *testing.T) {
 	inv.Covers(t, "INV-S19", "INV-R7")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -189,7 +189,7 @@ func TestFullHeadIsPassedBy(t *testing.T) {
 	})
 }
 
-func TestPassThatEndsAnywhereIsTakenUp(t *testing.T) {
+func TestSealCanceledAtAnyStepIsResumed(t *testing.T) {
 	inv.Covers(t, "INV-S18")
 	for _, why := range []replication.Reason{replication.ReasonSize, replication.ReasonPrimaryGone} {
 		ends := 0
@@ -223,7 +223,7 @@ func TestPassThatEndsAnywhereIsTakenUp(t *testing.T) {
 	}
 }
 
-func TestDeletedTopicWaitsQuietly(t *testing.T) {
+func TestDeletionWaitsQuietlyForOfflineBroker(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()

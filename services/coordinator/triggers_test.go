@@ -15,7 +15,7 @@ import (
 )
 
 // An unusable segment is always sealed. A working one is sealed only for a better placement.
-func TestWhatIsDueForAPass(t *testing.T) {
+func TestSealTriggers(t *testing.T) {
 	type brokers = map[storage.BrokerID]placement.Broker
 	a, b, c, d := placement.Broker{ID: brokerA}, placement.Broker{ID: brokerB}, placement.Broker{ID: brokerC}, placement.Broker{ID: brokerD}
 	with := func(x placement.Broker, f func(*placement.Broker)) placement.Broker { f(&x); return x }
@@ -106,7 +106,7 @@ func TestFlappingBrokerMovesNothing(t *testing.T) {
 	})
 }
 
-func TestActivatedBrokerIsUsedAtOnce(t *testing.T) {
+func TestActivatedBrokerIsUsedImmediately(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
@@ -134,7 +134,7 @@ func TestActivatedBrokerIsUsedAtOnce(t *testing.T) {
 	})
 }
 
-func TestPolicyChangeRollsAtOnce(t *testing.T) {
+func TestPolicyChangeRollsImmediately(t *testing.T) {
 	inv.Covers(t, "INV-D11")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -159,7 +159,7 @@ func TestPolicyChangeRollsAtOnce(t *testing.T) {
 	})
 }
 
-func TestRun(t *testing.T) {
+func TestRunDetectsRestartedPrimaryAndBlockedRange(t *testing.T) {
 	inv.Covers(t, "INV-S16", "INV-S11")
 	bubble(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)

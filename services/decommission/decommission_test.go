@@ -36,7 +36,7 @@ func viewAfter(t *testing.T, on []storage.BrokerID, more ...metadata.Command) *m
 }
 
 // Removing a broker based on stale metadata has lost acknowledged data before.
-func TestBrokerIsRemovedOnlyByWhatIsRead(t *testing.T) {
+func TestRemovalRequiresFreshReadOfEveryShard(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-R1")
 	const leaver = 0xc
 	full, free := viewAfter(t, []storage.BrokerID{0xa, 0xb, leaver}), viewAfter(t, []storage.BrokerID{0xa, 0xb, 0xd})
@@ -54,7 +54,7 @@ func TestBrokerIsRemovedOnlyByWhatIsRead(t *testing.T) {
 	}
 }
 
-func TestCopiesWithoutAnotherPlaceAreCounted(t *testing.T) {
+func TestUnplaceableReplicasAreReported(t *testing.T) {
 	const leaver = 0xc
 	uid := storage.TopicUID{1}
 	topic := viewAfter(t, []storage.BrokerID{0xa, 0xb, leaver}, &metadata.SealSegment{
@@ -80,7 +80,7 @@ func TestCopiesWithoutAnotherPlaceAreCounted(t *testing.T) {
 	}
 }
 
-func TestLeavingBrokersSayWhatTheyWaitFor(t *testing.T) {
+func TestBlockersAreReportedUntilRemoval(t *testing.T) {
 	for _, c := range []struct {
 		state root.BrokerState
 		waits blockers

@@ -10,7 +10,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestDegradedBrokerTurnsClientsAway(t *testing.T) {
+func TestDegradedBrokerRejectsClients(t *testing.T) {
 	healthy, degrade := context.WithCancelCause(t.Context())
 	defer degrade(nil)
 	g := &gate{whileHealthy: func() context.Context { return healthy }} // a call that passes would panic

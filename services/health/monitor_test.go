@@ -116,7 +116,7 @@ func TestBrokersAgreeOnWhoIsDegraded(t *testing.T) {
 
 // A broker that cannot call out soon counts its peers as down. They still reach
 // it, and must keep it degraded.
-func TestBrokerThatSeesNobodyStaysDegraded(t *testing.T) {
+func TestIsolatedBrokerStaysDegraded(t *testing.T) {
 	inv.Covers(t, "INV-R17")
 	synctest.Test(t, func(t *testing.T) {
 		outgoing := []link{{1, 2}, {1, 3}}

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestProfilesAreForThisMachine(t *testing.T) {
+func TestProfilesAreLocalOnlyByDefault(t *testing.T) {
 	for _, c := range []struct {
 		from string
 		all  bool

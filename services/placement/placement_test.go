@@ -69,7 +69,7 @@ func fit(brokers []Broker) []Broker {
 	return slices.DeleteFunc(slices.Clone(brokers), func(b Broker) bool { return !b.Fit() })
 }
 
-func TestChoiceKeepsTheRules(t *testing.T) {
+func TestRandomPlacementsSatisfyConstraints(t *testing.T) {
 	inv.Covers(t, "INV-M8")
 	rapid.Check(t, func(t *rapid.T) {
 		brokers, n := drawBrokers(t), rapid.IntRange(1, 5).Draw(t, "n")
@@ -138,7 +138,7 @@ func spread(t *rapid.T, good []Broker, got []storage.BrokerID) {
 	}
 }
 
-func TestOneMoreBrokerMovesLittle(t *testing.T) {
+func TestAddingBrokerMovesAtMostOneReplica(t *testing.T) {
 	inv.Covers(t, "INV-M8")
 	rapid.Check(t, func(t *rapid.T) {
 		brokers, n := fit(drawBrokers(t)), rapid.IntRange(1, 5).Draw(t, "n")
@@ -175,7 +175,7 @@ func TestOneMoreBrokerMovesLittle(t *testing.T) {
 	})
 }
 
-func TestPrimariesAndCopiesAreSpreadEvenly(t *testing.T) {
+func TestPrimariesAndReplicasAreSpreadEvenly(t *testing.T) {
 	brokers := zoned("a", "b", "c", "a", "b")
 	first, all := map[storage.BrokerID]int{}, map[storage.BrokerID]int{}
 	const keys = 5000
@@ -199,7 +199,7 @@ func TestPrimariesAndCopiesAreSpreadEvenly(t *testing.T) {
 	}
 }
 
-func TestHardDomains(t *testing.T) {
+func TestHardPlacementRequiresEnoughDomains(t *testing.T) {
 	hard := Rules{SpreadBy: "zone", MinDomains: 3, Hard: true}
 	for key := range uint64(50) {
 		got := mustChoose(t, key, zoned("a", "a", "a", "b", "c"), 3, hard)
@@ -245,7 +245,7 @@ func TestHardDomains(t *testing.T) {
 	}
 }
 
-func TestTooFewAndBadArguments(t *testing.T) {
+func TestTooFewBrokersAndInvalidArgumentsFail(t *testing.T) {
 	brokers := zoned("a", "b", "c")
 	brokers[0].Absent, brokers[1].Skewed = true, true
 	_, err := Choose(1, brokers, 3, Rules{Min: 2})
@@ -266,7 +266,7 @@ func TestTooFewAndBadArguments(t *testing.T) {
 	}
 }
 
-func TestDrainingAndAbsentAreNotChosen(t *testing.T) {
+func TestDrainingAndOfflineBrokersAreNotChosen(t *testing.T) {
 	inv.Covers(t, "INV-M8")
 	states := map[string]func(*Broker){
 		"absent": func(b *Broker) { b.Absent = true }, "draining": func(b *Broker) { b.Draining = true }, "skewed": func(b *Broker) { b.Skewed = true }, "failed": func(b *Broker) { b.Failed = true },

@@ -18,7 +18,7 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-func TestBlockedRangeHoldsUpNoOther(t *testing.T) {
+func TestBlockedRangeDoesNotDelayOthers(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	for name, refuse := range map[string]error{"it has no segment": nil, "its segment is fenced": storage.ErrFenced, "its primary serves nothing": storage.ErrStaleRoute} {
 		t.Run(name, func(t *testing.T) {
@@ -170,7 +170,7 @@ func (s *sea) storm() {
 	})
 }
 
-func TestOrderInHeavyWeather(t *testing.T) {
+func TestKeyOrderSurvivesSegmentAndRangeChanges(t *testing.T) {
 	inv.Covers(t, "INV-C5", "INV-P9")
 	for seed := range uint64(400) {
 		synctest.Test(t, func(t *testing.T) {

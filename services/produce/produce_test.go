@@ -208,7 +208,7 @@ func (w *world) takes(a appending) {
 // later calls f when time has passed: in a bubble of synctest it costs none.
 func later(d time.Duration, f func()) { time.AfterFunc(d, f) }
 
-func TestOrderInsideARequest(t *testing.T) {
+func TestBatchOrderSurvivesRejections(t *testing.T) {
 	inv.Covers(t, "INV-C5")
 	cases := map[string]func(w *world) func(appending) error{
 		"refused after all were queued": func(w *world) func(appending) error {
@@ -327,7 +327,7 @@ func TestOrderInsideARequest(t *testing.T) {
 }
 
 // The call itself fails only if no append was attempted.
-func TestWhatIsKnownOfAnAppend(t *testing.T) {
+func TestResultsDistinguishRejectedFromUnknown(t *testing.T) {
 	inv.Covers(t, "INV-M12")
 	at := func(d time.Duration, err error) func(*world, appending) error {
 		return func(w *world, a appending) error {
@@ -395,7 +395,7 @@ func TestWhatIsKnownOfAnAppend(t *testing.T) {
 }
 
 // Without a producer ID, a retry could duplicate records.
-func TestUnknownIsNeverTriedAgain(t *testing.T) {
+func TestUnknownOutcomeIsNotRetried(t *testing.T) {
 	inv.Covers(t, "INV-M12")
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, 1)
@@ -415,7 +415,7 @@ func TestUnknownIsNeverTriedAgain(t *testing.T) {
 	})
 }
 
-func TestCallersDeadline(t *testing.T) {
+func TestCallerDeadlineYieldsUnknownOutcome(t *testing.T) {
 	inv.Covers(t, "INV-C10")
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, 1)
@@ -436,7 +436,7 @@ func TestCallersDeadline(t *testing.T) {
 	})
 }
 
-func TestBehindASlowPrimary(t *testing.T) {
+func TestBatchQueuedAfterSlowPrimaryIsReportedUnsent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, 1)
 		w.primary = self + 1
@@ -453,7 +453,7 @@ func TestBehindASlowPrimary(t *testing.T) {
 	})
 }
 
-func TestBlockedRangeSaysSo(t *testing.T) {
+func TestBlockedRangeReturnsReasonNotStaleRoute(t *testing.T) {
 	inv.Covers(t, "INV-S11")
 	full := fmt.Errorf("it has twice its size: %w", storage.ErrFenced)
 	for _, c := range []struct {
@@ -484,7 +484,7 @@ func TestBlockedRangeSaysSo(t *testing.T) {
 	}
 }
 
-func TestPartlyRefused(t *testing.T) {
+func TestPartlyRejectedBatchReportsEachPart(t *testing.T) {
 	inv.Covers(t, "INV-M12")
 	for name, c := range map[string]struct {
 		after   time.Duration // the other part is answered
@@ -567,7 +567,7 @@ func TestOrderAcrossASplit(t *testing.T) {
 	})
 }
 
-func TestPartIsCutAgain(t *testing.T) {
+func TestPartIsResplitAfterRangeSplit(t *testing.T) {
 	inv.Covers(t, "INV-P6", "INV-P9")
 	to := &metadata.Segment{}
 	whole := &write{header: batch.Header{Records: 4}}
@@ -689,7 +689,7 @@ func (k *knows) Append(_ *metadata.Segment, b []byte, done func(wire.Appended, e
 	return nil
 }
 
-func TestPartlyKnownBatch(t *testing.T) {
+func TestRetryAppendsOnlyMissingPartOfBatch(t *testing.T) {
 	inv.Covers(t, "INV-P6", "INV-P7", "INV-P9")
 	for _, later := range []bool{false, true} {
 		w := newWorld(t, 1)

@@ -12,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestWhatHoldingsMean(t *testing.T) {
+func TestLossRequiresResponseFromEveryHolder(t *testing.T) {
 	inv.Covers(t, "INV-R13")
 	whole, other, short := holds(10, 1000, 77), holds(10, 1000, 78), holds(6, 600, 6)
 	left := func(p wire.Prefix, lost ...metadata.LostPlace) heal.Assembled {

@@ -27,7 +27,7 @@ func (w *world) step(c *Service, id storage.SegmentID) *metadata.UpdateReplicas 
 	return cmd
 }
 
-func TestCopyIsMadeBeforeOneIsDropped(t *testing.T) {
+func TestNewReplicaIsConfirmedBeforeOldIsDropped(t *testing.T) {
 	inv.Covers(t, "INV-R1")
 	leaves := map[string]func(w *world){
 		"decommissioned": func(w *world) { w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDecommissioning }) },
@@ -101,7 +101,7 @@ func (w *world) steps(id storage.SegmentID) []storage.BrokerID {
 }
 
 // A replica is dropped only after enough others were read and verified.
-func TestSealedCopiesFollowThePolicy(t *testing.T) {
+func TestSealedReplicasFollowPolicy(t *testing.T) {
 	inv.Covers(t, "INV-R1", "INV-R5")
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
 	w.SetReplicationFactor(1)
@@ -142,7 +142,7 @@ func TestSealedCopiesFollowThePolicy(t *testing.T) {
 }
 
 // An offline broker's replica is dropped only by a broker that can see the object.
-func TestEvictedSegmentIsNotHealedBack(t *testing.T) {
+func TestEvictedSegmentIsNotReplicatedAgain(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
 	topic := w.AddTopic("t")
@@ -168,7 +168,7 @@ func TestEvictedSegmentIsNotHealedBack(t *testing.T) {
 	}
 }
 
-func TestCopyWithoutAPlaceToGoStays(t *testing.T) {
+func TestReplicaIsKeptWithoutReplacementTarget(t *testing.T) {
 	inv.Covers(t, "INV-R1", "INV-R5")
 	w := newWorld(t, brokerA, brokerB, brokerC)
 	c := w.service()
@@ -186,7 +186,7 @@ func TestCopyWithoutAPlaceToGoStays(t *testing.T) {
 	}
 }
 
-func TestTargetThatLeavesIsGivenUp(t *testing.T) {
+func TestDecommissioningTargetIsReplaced(t *testing.T) {
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD, 0xe5)
 	c := w.service()
 	seg := w.AddSealed(w.AddTopic("t"), brokerA, brokerB, brokerC)
@@ -202,7 +202,7 @@ func TestTargetThatLeavesIsGivenUp(t *testing.T) {
 }
 
 // A replica of an unknown segment is kept.
-func TestOnlyARecordCondemnsACopy(t *testing.T) {
+func TestReplicaIsDeletedOnlyIfMetadataExcludesIt(t *testing.T) {
 	inv.Covers(t, "INV-R8")
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
 	c := w.service()
@@ -231,7 +231,7 @@ func TestOnlyARecordCondemnsACopy(t *testing.T) {
 	}
 }
 
-func TestFailedHealIsTriedAgain(t *testing.T) {
+func TestFailedHealIsRetriedUnlessExpired(t *testing.T) {
 	inv.Covers(t, "INV-R14")
 	w := newWorld(t, brokerA, brokerB, brokerC)
 	c := w.service()
@@ -250,7 +250,7 @@ func TestFailedHealIsTriedAgain(t *testing.T) {
 	}
 }
 
-func TestCopyOnItsWayIsNotRemoved(t *testing.T) {
+func TestIncomingReplicaIsNotDeleted(t *testing.T) {
 	inv.Covers(t, "INV-R14")
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
 	c := w.service()
@@ -265,7 +265,7 @@ func TestCopyOnItsWayIsNotRemoved(t *testing.T) {
 	}
 }
 
-func TestCopyThatIsHereIsConfirmed(t *testing.T) {
+func TestExistingIncomingReplicaIsVerifiedAndConfirmed(t *testing.T) {
 	inv.Covers(t, "INV-R14")
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
 	c := w.service()
@@ -279,7 +279,7 @@ func TestCopyThatIsHereIsConfirmed(t *testing.T) {
 	}
 }
 
-func TestOldRecordCondemnsNothing(t *testing.T) {
+func TestStaleMetadataDeletesNoReplica(t *testing.T) {
 	inv.Covers(t, "INV-R1", "INV-R5")
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
@@ -320,7 +320,7 @@ func TestOldRecordCondemnsNothing(t *testing.T) {
 	})
 }
 
-func TestShortageIsTold(t *testing.T) {
+func TestUnderReplicationIsReported(t *testing.T) {
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
 	c := w.service()
 	topic := w.AddTopic("t")

@@ -25,7 +25,7 @@ func offset(n uint64) *storage.Offset {
 }
 
 // Every replica must respond, unless an operator has written off its broker.
-func TestLossIsGivenUpOnlyWhereNobodyHoldsMore(t *testing.T) {
+func TestLossIsRecordedOnlyBeyondLongestReplica(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-R13")
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -75,7 +75,7 @@ func TestLossIsGivenUpOnlyWhereNobodyHoldsMore(t *testing.T) {
 	})
 }
 
-func TestAnObjectCountsBeforeALossIsRecorded(t *testing.T) {
+func TestObjectIsCheckedBeforeRecordingLoss(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-R13")
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
@@ -111,7 +111,7 @@ func TestAnObjectCountsBeforeALossIsRecorded(t *testing.T) {
 }
 
 // A broker that stops responding during the check prevents the declaration.
-func TestOnlyWhatNobodyHoldsIsGivenUp(t *testing.T) {
+func TestOnlyUnrecoverableBatchesAreDeclaredLost(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-R13")
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)

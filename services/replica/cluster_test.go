@@ -242,7 +242,7 @@ func (b *node) end() storage.End {
 	return info.End
 }
 
-func TestQuorumAcks(t *testing.T) {
+func TestAppendRequiresQuorum(t *testing.T) {
 	inv.Covers(t, "INV-D3", "INV-D7")
 	c := newCluster(t, 3, Config{})
 	p, f, g := c.brokers[0], c.brokers[1], c.brokers[2]
@@ -307,7 +307,7 @@ func TestSlowFollowerCatchesUp(t *testing.T) {
 	c.until("it follows", func() bool { return g.end() == 202 })
 }
 
-func TestRestartedFollowerFollowsAgain(t *testing.T) {
+func TestRestartedFollowerResumesAtDurableEnd(t *testing.T) {
 	c := newCluster(t, 3, Config{})
 	p, g := c.brokers[0], c.brokers[2]
 	seg := c.open(2, 1, 2, 3)
@@ -323,7 +323,7 @@ func TestRestartedFollowerFollowsAgain(t *testing.T) {
 	c.until("it has caught up", func() bool { return g.end() == 21 })
 }
 
-func TestFencedPrimaryWaitsForTheRecord(t *testing.T) {
+func TestFencedAppendsResolveFromSealedEnd(t *testing.T) {
 	inv.Covers(t, "INV-S8", "INV-D10")
 	c := newCluster(t, 3, Config{})
 	p, f, g := c.brokers[0], c.brokers[1], c.brokers[2]
@@ -361,7 +361,7 @@ func TestFencedPrimaryWaitsForTheRecord(t *testing.T) {
 }
 
 // Appends beyond the sealed end are rejected.
-func TestDoubtAcknowledgesNothing(t *testing.T) {
+func TestThinSealLeavesPendingAppendsUnknown(t *testing.T) {
 	inv.Covers(t, "INV-D1")
 	c := newCluster(t, 2, Config{})
 	p, f := c.brokers[0], c.brokers[1]
@@ -382,7 +382,7 @@ func TestDoubtAcknowledgesNothing(t *testing.T) {
 	f.gate.Unlock()
 }
 
-func TestHangingDisk(t *testing.T) {
+func TestHungDiskTriggersSealOnlyOnPrimary(t *testing.T) {
 	inv.Covers(t, "INV-S16")
 	c := newCluster(t, 3, Config{})
 	p, f := c.brokers[0], c.brokers[1]
@@ -427,7 +427,7 @@ func TestHangingDisk(t *testing.T) {
 }
 
 // This holds even if it rejects the append because its disk is full.
-func TestClosedReplicaTellsNoEnd(t *testing.T) {
+func TestFencedFollowerNeverReportsItsEnd(t *testing.T) {
 	inv.Covers(t, "INV-S8")
 	c := newCluster(t, 2, Config{})
 	p, f := c.brokers[0], c.brokers[1]
@@ -455,7 +455,7 @@ func TestClosedReplicaTellsNoEnd(t *testing.T) {
 	}
 }
 
-func TestContact(t *testing.T) {
+func TestQuorumCheckFailsWithoutFollowersOrAfterFence(t *testing.T) {
 	inv.Covers(t, "INV-C13")
 	c := newCluster(t, 3, Config{})
 	p, f, g := c.brokers[0], c.brokers[1], c.brokers[2]
@@ -492,7 +492,7 @@ func (c *cluster) asksForAPass(seg *metadata.Segment) {
 }
 
 // A source that cannot send the data it claims is identified in the error.
-func TestExtend(t *testing.T) {
+func TestExtendCatchesUpFencedReplica(t *testing.T) {
 	c := newCluster(t, 3, Config{})
 	p, f, g := c.brokers[0], c.brokers[1], c.brokers[2]
 	seg := c.open(2, 1, 2, 3)
@@ -563,7 +563,7 @@ func TestLateOpenIsRefused(t *testing.T) {
 	}
 }
 
-func TestNewDiskAnswersForNobodyElse(t *testing.T) {
+func TestNewBrokerAtOldAddressDoesNotVote(t *testing.T) {
 	inv.Covers(t, "INV-D9", "INV-C13")
 	c := newCluster(t, 3, Config{})
 	seg := c.open(1, 1)
@@ -589,7 +589,7 @@ func TestNewDiskAnswersForNobodyElse(t *testing.T) {
 	}
 }
 
-func TestPrimaryThatStartsIsNoPrimary(t *testing.T) {
+func TestUnregisteredPrimaryRejectsAppendsDefinitively(t *testing.T) {
 	c := newCluster(t, 2, Config{})
 	seg := c.open(1, 1, 2)
 	c.must(c.brokers[1], seg, "one")

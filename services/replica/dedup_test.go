@@ -205,7 +205,7 @@ func TestResendWaitsForTheOriginal(t *testing.T) {
 }
 
 // This includes segments that it never held, restarts, and segments in which the producer was idle.
-func TestResendMeetsTheNextPrimary(t *testing.T) {
+func TestNextPrimaryDetectsDuplicates(t *testing.T) {
 	inv.Covers(t, "INV-P1")
 	_, c := newHistory(t, 3, Config{})
 	s, other := &stream{storage.ProducerID{1}, []string{"k"}}, &stream{storage.ProducerID{2}, []string{"k"}}
@@ -230,7 +230,7 @@ func TestResendMeetsTheNextPrimary(t *testing.T) {
 	}
 }
 
-func TestWhatWasCutIsNoOriginal(t *testing.T) {
+func TestTruncatedBatchIsNotTreatedAsDuplicate(t *testing.T) {
 	inv.Covers(t, "INV-P2", "INV-P8")
 	_, c := newHistory(t, 3, Config{})
 	seg := c.next(id.Range, 2, 1, 2, 3)
@@ -259,7 +259,7 @@ func TestWhatWasCutIsNoOriginal(t *testing.T) {
 	}
 }
 
-func TestOriginalOnOneDisk(t *testing.T) {
+func TestDuplicateInThinSegmentWaitsForRepair(t *testing.T) {
 	inv.Covers(t, "INV-P8")
 	h, c := newHistory(t, 3, Config{})
 	seg := c.next(id.Range, 2, 1, 2)
@@ -288,7 +288,7 @@ func TestOriginalOnOneDisk(t *testing.T) {
 	}
 }
 
-func TestAppendsWaitForTheTable(t *testing.T) {
+func TestAppendsWaitForProducerTable(t *testing.T) {
 	inv.Covers(t, "INV-P1")
 	h, c := newHistory(t, 2, Config{})
 	c.brokers[1].cfg.ProduceDeadline = time.Second
@@ -317,7 +317,7 @@ func TestAppendsWaitForTheTable(t *testing.T) {
 	}
 }
 
-func TestResendAfterAMerge(t *testing.T) {
+func TestPartlyWrittenBatchIsResplitAfterMerge(t *testing.T) {
 	inv.Covers(t, "INV-P6", "INV-P7")
 	h, c := newHistory(t, 2, Config{})
 	replace := func(ranges ...storage.RangeID) []*metadata.Range {
@@ -358,7 +358,7 @@ func TestResendAfterAMerge(t *testing.T) {
 }
 
 // The number of paths to the last non-empty segment doubles with each round.
-func TestSplitAndMergedAgainAndAgain(t *testing.T) {
+func TestRepeatedSplitsAndMergesReadHistoryOnce(t *testing.T) {
 	inv.Covers(t, "INV-P1")
 	h, c := newHistory(t, 2, Config{})
 	s := &stream{storage.ProducerID{1}, []string{"k"}}
@@ -380,7 +380,7 @@ func TestSplitAndMergedAgainAndAgain(t *testing.T) {
 	}
 }
 
-func TestLargeSegmentIsReadInPart(t *testing.T) {
+func TestProducerTableLoadsFromLastCheckpoint(t *testing.T) {
 	inv.Covers(t, "INV-P1")
 	h, c := newHistory(t, 2, Config{TableEvery: 5 << 10})
 	early, busy := &stream{storage.ProducerID{1}, []string{"k"}}, &stream{storage.ProducerID{2}, []string{"k"}}
@@ -400,7 +400,7 @@ func TestLargeSegmentIsReadInPart(t *testing.T) {
 	}
 }
 
-func TestManyProducersOfASmallSegment(t *testing.T) {
+func TestProducerTableMayExceedSegmentSize(t *testing.T) {
 	_, c := newHistory(t, 1, Config{})
 	c.brokers[0].deps.SegmentMaxBytes = func(storage.TopicUID) int64 { return 20 << 10 }
 	seg := c.next(id.Range, 1, 1)

@@ -20,7 +20,7 @@ func (c *cluster) passes(why replication.Reason) int {
 	return c.asked[why]
 }
 
-func TestPrimaryWithABadDiskIsPassedBy(t *testing.T) {
+func TestPrimaryWithBadDiskRequestsFailover(t *testing.T) {
 	inv.Covers(t, "INV-S19")
 	back := make(chan struct{})
 	release := sync.OnceFunc(func() { close(back) })
@@ -55,7 +55,7 @@ func TestPrimaryWithABadDiskIsPassedBy(t *testing.T) {
 	}
 }
 
-func TestCancelledFenceEndsServing(t *testing.T) {
+func TestCanceledFenceStillStopsPrimary(t *testing.T) {
 	inv.Covers(t, "INV-S18")
 	c := newCluster(t, 3, Config{})
 	p := c.brokers[0]
@@ -71,7 +71,7 @@ func TestCancelledFenceEndsServing(t *testing.T) {
 	}
 }
 
-func TestKeptForADeadFollowerIsBounded(t *testing.T) {
+func TestBufferForDeadFollowerIsBounded(t *testing.T) {
 	const most = 64 << 10
 	c := newCluster(t, 3, Config{MaxKept: most})
 	p, g := c.brokers[0], c.brokers[2]
@@ -97,7 +97,7 @@ func TestKeptForADeadFollowerIsBounded(t *testing.T) {
 	c.until("it has caught up", func() bool { return g.end() == 201 })
 }
 
-func TestPrimaryAsksForItsQuorum(t *testing.T) {
+func TestIdlePrimaryDetectsLostQuorum(t *testing.T) {
 	inv.Covers(t, "INV-S18")
 	c := newCluster(t, 3, Config{})
 	p := c.brokers[0]
@@ -122,7 +122,7 @@ func TestPrimaryAsksForItsQuorum(t *testing.T) {
 }
 
 // Sealing makes the other replicas readable. Until then, readers are told to retry.
-func TestPrimaryThatCannotReadItsCopy(t *testing.T) {
+func TestPrimaryWithReadErrorRequestsSeal(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	for _, from := range []int{-1, 0, 1} {
 		c := newCluster(t, 3, Config{MaxLag: 4 << 10})

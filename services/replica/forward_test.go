@@ -26,7 +26,7 @@ func stuckAndWell(t *testing.T) (c *cluster, stuck, well *metadata.Segment) {
 	return c, stuck, well
 }
 
-func TestStuckSegmentHoldsUpNoOther(t *testing.T) {
+func TestStuckSegmentDoesNotBlockForwarding(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	c, stuck, well := stuckAndWell(t)
 	var first <-chan outcome
@@ -54,7 +54,7 @@ func TestStuckSegmentHoldsUpNoOther(t *testing.T) {
 	}
 }
 
-func TestForwardAnswersInTime(t *testing.T) {
+func TestForwardReturnsPartialResultsAtDeadline(t *testing.T) {
 	c, stuck, well := stuckAndWell(t)
 	req := &intrav1.ForwardRequest{From: 3, Boot: 1}
 	for _, seg := range []*metadata.Segment{stuck, well} {

@@ -8,7 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestOthersAreAskedForObjects(t *testing.T) {
+func TestObjectChecksAreForwardedToPeers(t *testing.T) {
 	c := newCluster(t, 2, Config{})
 	r, err := wire.NewRemote(c.brokers[0].deps.Peers, c.brokers[1].id)
 	if err != nil {

@@ -7,7 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestTailNeedsNoFile(t *testing.T) {
+func TestTailIsReadableBeforeSegmentFileIsWritten(t *testing.T) {
 	c := newCluster(t, 3, Config{})
 	p := c.brokers[0]
 	seg := c.open(2, 1, 2, 3)
@@ -47,7 +47,7 @@ func TestTailNeedsNoFile(t *testing.T) {
 	read("from the file")
 }
 
-func TestReaderHearsOfTheOpen(t *testing.T) {
+func TestWaitingReaderWakesWhenSegmentOpens(t *testing.T) {
 	c := newCluster(t, 1, Config{})
 	wake := make(chan struct{}, 1)
 	early := c.brokers[0].Watch(id, wake)

@@ -11,7 +11,7 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-func TestTrafficOfHalves(t *testing.T) {
+func TestTrafficIsMeasuredPerRangeHalf(t *testing.T) {
 	clock := time.Unix(1_700_000_000, 0)
 	s := service(t, 1, &clock)
 	id := id

@@ -54,7 +54,7 @@ func (f *far) set(end storage.End, err error) {
 	f.grown = make(chan struct{})
 }
 
-func TestReadersShareOneQuestion(t *testing.T) {
+func TestReadersShareOneTailRequest(t *testing.T) {
 	inv.Covers(t, "INV-O7", "INV-C10")
 	synctest.Test(t, func(t *testing.T) {
 		const readers = 100

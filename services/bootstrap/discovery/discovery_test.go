@@ -157,7 +157,7 @@ func within(t *testing.T, d time.Duration) context.Context {
 	return ctx
 }
 
-func TestThreeFoundOne(t *testing.T) {
+func TestThreeBrokersBootstrapOneCluster(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	noLeaks(t)
 	list := addresses(t, 3)
@@ -200,7 +200,7 @@ func TestThreeFoundOne(t *testing.T) {
 	}
 }
 
-func TestOneOfTheListIsMissing(t *testing.T) {
+func TestBootstrapWaitsForEveryListedBroker(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	list := addresses(t, 3)
 	ctx := within(t, 500*time.Millisecond)
@@ -216,7 +216,7 @@ func TestOneOfTheListIsMissing(t *testing.T) {
 	}
 }
 
-func TestWhoHasNoOrderJoins(t *testing.T) {
+func TestBrokerWithoutBootstrapSettingJoins(t *testing.T) {
 	at := addresses(t, 2)
 	ctx := within(t, 20*time.Second)
 	seed := newPeer(t, 1, Config{RPC: at[0]}, &memMarker{})
@@ -261,7 +261,7 @@ func (d *deniesOnce) Admit(context.Context, Applicant) (Admission, error) {
 	return Admission{}, fmt.Errorf("no quorum: %w", storage.ErrUnavailable)
 }
 
-func TestRefusedForGood(t *testing.T) {
+func TestPermanentRejectionEndsDiscovery(t *testing.T) {
 	at := addresses(t, 2)
 	seed := newPeer(t, 1, Config{RPC: at[0]}, &memMarker{cluster: storage.ClusterID{7}})
 	for _, cause := range []error{storage.ErrDataDirRefused, storage.ErrNewerFormat, storage.ErrInvalid} {
@@ -280,7 +280,7 @@ func TestRefusedForGood(t *testing.T) {
 	}
 }
 
-func TestInit(t *testing.T) {
+func TestInitBootstrapsCluster(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	at := addresses(t, 4)
 	ctx := within(t, 20*time.Second)
@@ -343,7 +343,7 @@ func (p *peer) until(ctx context.Context, t *testing.T, parts ...string) {
 	}
 }
 
-func TestListGoesOnWithoutTheDead(t *testing.T) {
+func TestOperatorCanBootstrapWithoutDeadBroker(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	list := addresses(t, 3)
 	ctx := within(t, 20*time.Second)
@@ -377,7 +377,7 @@ func TestListGoesOnWithoutTheDead(t *testing.T) {
 	}
 }
 
-func TestFounderWithoutItsDisk(t *testing.T) {
+func TestWipedBootstrapBrokerWaitsAndRejoins(t *testing.T) {
 	inv.Covers(t, "INV-M11", "INV-M15")
 	at := addresses(t, 3)
 	ctx := within(t, 20*time.Second)
@@ -395,7 +395,7 @@ func TestFounderWithoutItsDisk(t *testing.T) {
 }
 
 // A response from one of several hosts cannot prove that no cluster exists.
-func TestOneNameForAll(t *testing.T) {
+func TestSharedDNSNameAllowsJoinButNotBootstrap(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	at := addresses(t, 2)
 	ctx := within(t, 20*time.Second)
@@ -420,7 +420,7 @@ func TestOneNameForAll(t *testing.T) {
 	}
 }
 
-func TestBucketNamesTheCluster(t *testing.T) {
+func TestClusterIsDiscoveredFromBucket(t *testing.T) {
 	inv.Covers(t, "INV-M11", "INV-M15")
 	at := addresses(t, 2)
 	ctx := within(t, 20*time.Second)
@@ -479,7 +479,7 @@ func TestBootstrapWaitsForBucket(t *testing.T) {
 	}
 }
 
-func TestInitMeetsACluster(t *testing.T) {
+func TestInitDetectsExistingCluster(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	at := addresses(t, 2)
 	newPeer(t, 1, Config{RPC: at[0]}, &memMarker{cluster: storage.ClusterID{7}})
@@ -504,7 +504,7 @@ func TestSeedsOfTwoClusters(t *testing.T) {
 	}
 }
 
-func TestListsThatCannotFound(t *testing.T) {
+func TestInvalidListsBlockBootstrap(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	list := []string{"a:1", "b:1"}
 	self := LocalState{Broker: 1, Address: "a:1", Intent: Intent{List: list}}
@@ -542,7 +542,7 @@ func TestListsThatCannotFound(t *testing.T) {
 	}
 }
 
-func TestConfigFaultsAreToldAtOnce(t *testing.T) {
+func TestAllConfigErrorsAreReported(t *testing.T) {
 	err := Config{RPC: "nowhere", Expect: 3, List: []string{"a:1", "a:1"}, Seeds: []string{"b:0"}, Every: -1}.Validate()
 	for _, part := range []string{`"nowhere"`, `"b:0"`, "needs a broker id", "bootstrap-expect is 3 and its list has 2", "not include this broker's own", "twice", "negative"} {
 		if !errors.Is(err, storage.ErrInvalid) || !strings.Contains(err.Error(), part) {

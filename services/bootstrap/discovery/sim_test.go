@@ -563,7 +563,7 @@ func (s *setting) walk(r *rand.Rand, w world, steps int) (events []event, _ worl
 }
 
 // Counting responses from an earlier round must produce two clusters.
-func TestTheExplorationSees(t *testing.T) {
+func TestExplorationDetectsStaleResponseBug(t *testing.T) {
 	if raceDetector {
 		t.Skip("one goroutine, and millions of states")
 	}

@@ -12,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
-func TestWrite(t *testing.T) {
+func TestWriteUsesReserveThenWaitsForSpace(t *testing.T) {
 	inv.Covers(t, "INV-R7")
 	synctest.Test(t, func(t *testing.T) {
 		folder := memfs.New(memfs.Options{})

@@ -9,7 +9,7 @@ import (
 )
 
 // Retries for recent segments succeed. Older ones get a conflict and the stored segment.
-func TestLateRetries(t *testing.T) {
+func TestDelayedDuplicatesHaveNoEffect(t *testing.T) {
 	rememberedSeals := uint32(rulesOf(storage.FirstLevel).rememberedSeals)
 	n := 5 * rememberedSeals
 	m := newMachine(t)
@@ -51,7 +51,7 @@ func TestLateRetries(t *testing.T) {
 	refused(t, m, first, OutcomeInvalid)
 }
 
-func TestOldViewsStay(t *testing.T) {
+func TestSegmentUpdatesDoNotModifyOldViews(t *testing.T) {
 	m := sealedTopic(t, 2)
 	id := segmentOf(m, 0).ID
 	for _, cmd := range []Command{
@@ -71,14 +71,14 @@ func TestOldViewsStay(t *testing.T) {
 	}
 }
 
-func TestReplicaVersionsEnd(t *testing.T) {
+func TestReplicaVersionNeverWraps(t *testing.T) {
 	m := sealedTopic(t, 1)
 	s := segmentOf(m, 0)
 	s.ReplicaVersion = math.MaxUint32
 	refused(t, m, change(s.ID, math.MaxUint32, ReplicaIncoming, brokerB), OutcomeLimit)
 }
 
-func TestCommonsAreBounded(t *testing.T) {
+func TestInternerIsBounded(t *testing.T) {
 	c := newInterner()
 	for i := range uint64(3 * maxInterned) {
 		set := internReplicas(c, []uint64{i + 1, 7})
@@ -91,7 +91,7 @@ func TestCommonsAreBounded(t *testing.T) {
 	}
 }
 
-func TestAbandonedAreForgotten(t *testing.T) {
+func TestAbandonedSegmentsDoNotAccumulate(t *testing.T) {
 	m := newMachine(t)
 	must(t, m, create("orders", 1))
 	forget := func(before uint32) *ForgetSegments {

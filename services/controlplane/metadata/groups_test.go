@@ -53,7 +53,7 @@ func goldenGroupsCommands() []Command {
 		inGroup(group.Change{Kind: group.Arrange}), inGroup(group.Change{Kind: 99, Member: member(3)})}
 }
 
-func TestGroupsGoWithTheirTopic(t *testing.T) {
+func TestGroupsAreDeletedWithTheirTopic(t *testing.T) {
 	m := New(storage.CurrentLevel)
 	for _, c := range []Command{initCommand(everything), create("bills", 1), joining(1), acting(1, 1, at(0, 0, 0, 30))} {
 		if r := apply(t, m, c); r.Outcome != OutcomeOK {
@@ -80,7 +80,7 @@ func TestGroupsGoWithTheirTopic(t *testing.T) {
 }
 
 // They exist before any member can join, report lost records, and are never rewound later.
-func TestGroupsComeBackWithTheirTopic(t *testing.T) {
+func TestGroupsAreImportedWithTheirTopic(t *testing.T) {
 	inv.Covers(t, "INV-G10")
 	restoring := func(o storage.Offset) *ChangeGroups {
 		c := inGroup(group.Change{Kind: group.Restore, Generation: 7, Start: []frontier.Position{at(0, 0, 0, o)}})

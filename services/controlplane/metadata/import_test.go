@@ -51,7 +51,7 @@ func goldenImportCommands() []Command {
 	}
 }
 
-func TestImport(t *testing.T) {
+func TestImportIsAtomic(t *testing.T) {
 	inv.Covers(t, "INV-T14", "INV-C12")
 	m := newMachine(t)
 	first := importTopic(10)
@@ -102,7 +102,7 @@ func TestImport(t *testing.T) {
 	}
 }
 
-func TestTimeOfARestoreIsCorrected(t *testing.T) {
+func TestRestoreTimeIsCorrectedAfterClockJump(t *testing.T) {
 	inv.Covers(t, "INV-T12")
 	m := newMachine(t)
 	c := importTopic(10)
@@ -120,7 +120,7 @@ func TestTimeOfARestoreIsCorrected(t *testing.T) {
 	}
 }
 
-func TestImportBeginsAnew(t *testing.T) {
+func TestInterruptedImportCanRestartOrAbort(t *testing.T) {
 	m := newMachine(t)
 	must(t, m, importTopic(10))
 	must(t, m, importSegments(0, importedSegment(1, 0, 10)))

@@ -113,7 +113,7 @@ func topicOf(t testing.TB, m *Machine, n byte) *Topic {
 	return topic
 }
 
-func TestTopicLife(t *testing.T) {
+func TestTopicLifecycle(t *testing.T) {
 	m := newMachine(t)
 	c := create("orders", 1)
 	c.InitialRanges = 4
@@ -175,7 +175,7 @@ func TestTopicLife(t *testing.T) {
 	refused(t, m, reborn, OutcomeConflict) // a uid has one life
 }
 
-func TestSegmentLife(t *testing.T) {
+func TestSegmentLifecycle(t *testing.T) {
 	inv.Covers(t, "INV-D4")
 	m := newMachine(t)
 	must(t, m, create("orders", 1))
@@ -302,7 +302,7 @@ func TestSealIsRecordedOnce(t *testing.T) {
 	}
 }
 
-func TestCommandOnAnotherTopicsRange(t *testing.T) {
+func TestCommandOnAnotherTopicsRangeIsRejected(t *testing.T) {
 	inv.Covers(t, "INV-M7")
 	m := newMachine(t)
 	must(t, m, create("orders", 1))
@@ -428,7 +428,7 @@ func TestHigherLevelStopsTheMachine(t *testing.T) {
 	}
 }
 
-func TestLateCopiesOfACommand(t *testing.T) {
+func TestDuplicateCommandsAreIdempotent(t *testing.T) {
 	inv.Covers(t, "INV-M12")
 	m := newMachine(t)
 	c := create("orders", 1)
@@ -486,7 +486,7 @@ func TestLateCopiesOfACommand(t *testing.T) {
 	refused(t, m2, c, OutcomeNotFound)
 }
 
-func TestBoundsAreRefusedPolitely(t *testing.T) {
+func TestCommandsOverLimitsAreRejected(t *testing.T) {
 	m := newMachine(t)
 	must(t, m, create("orders", 1))
 	full := *topicOf(t, m, 1)

@@ -68,7 +68,7 @@ func TestSplitAndMerge(t *testing.T) {
 	}
 }
 
-func TestEndedRangesLeaveRoom(t *testing.T) {
+func TestSealedRangesDoNotCountAsActive(t *testing.T) {
 	m := newMachine(t)
 	must(t, m, create("orders", 1))
 	id := rangeID(1, 0)

@@ -29,7 +29,7 @@ func change(id storage.SegmentID, version uint64, kind ReplicaChange, b storage.
 	return &UpdateReplicas{TopicName: "orders", Topic: uid(1), Segment: id, ExpectVersion: version, Change: kind, Broker: b, Boot: 3}
 }
 
-func TestCopiesMove(t *testing.T) {
+func TestReplicasMoveBetweenBrokers(t *testing.T) {
 	inv.Covers(t, "INV-R1", "INV-R8")
 	m, id := sealedOnThree(t)
 	seg := func() *Segment { return topicOf(t, m, 1).Segment(id) }
@@ -82,7 +82,7 @@ func TestCopiesMove(t *testing.T) {
 }
 
 // An evicted segment keeps its lower target until its object is discarded.
-func TestWantedCopiesFollowThePolicy(t *testing.T) {
+func TestWantedReplicasFollowCurrentPolicy(t *testing.T) {
 	inv.Covers(t, "INV-R1", "INV-T2")
 	m, id := sealedOnThree(t)
 	seg := func() *Segment { return topicOf(t, m, 1).Segment(id) }
@@ -142,7 +142,7 @@ func TestResolveRecordsALoss(t *testing.T) {
 	refused(t, m, resolve(0, 20, 6), OutcomeConflict)
 }
 
-func TestPlacesAreLost(t *testing.T) {
+func TestLostRegionsAreValidatedAndOnlyGrow(t *testing.T) {
 	inv.Covers(t, "INV-S4")
 	m, id := sealedOnThree(t)
 	place := func(pos int64, base storage.Offset) LostPlace {
@@ -172,7 +172,7 @@ func TestPlacesAreLost(t *testing.T) {
 	}
 }
 
-func TestOperatorSealsWithoutTheLost(t *testing.T) {
+func TestOnlyOperatorCanSealWithoutLostReplicas(t *testing.T) {
 	inv.Covers(t, "INV-S1", "INV-C5")
 	m := newMachine(t)
 	must(t, m, create("orders", 1))

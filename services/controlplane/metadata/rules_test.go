@@ -12,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestRulesAreFrozen(t *testing.T) {
+func TestReleasedRulesAreUnchanged(t *testing.T) {
 	inv.Covers(t, "INV-M17")
 	if len(byLevel) != int(storage.CurrentLevel) {
 		t.Fatalf("%d levels have rules, the newest is %d", len(byLevel), storage.CurrentLevel)
@@ -44,7 +44,7 @@ func TestRulesAreFrozen(t *testing.T) {
 	}
 }
 
-func TestRecordedLevelDecides(t *testing.T) {
+func TestStoredFeatureLevelSelectsRules(t *testing.T) {
 	inv.Covers(t, "INV-M17", "INV-M1")
 	released := byLevel
 	t.Cleanup(func() { byLevel = released })

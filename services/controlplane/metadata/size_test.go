@@ -11,7 +11,7 @@ import (
 // maxEntry is what the entry of a closed segment may take in the memory of every broker, in bytes: its object, and its place in the list of its range included.
 const maxEntry = 200
 
-func TestEntriesAreSmall(t *testing.T) {
+func TestSegmentMetadataStaysSmall(t *testing.T) {
 	const n = 10_000
 	imported(t, 1000) // what is made once is no entry's
 	measure := func(how string, make func() *Machine) *Machine {

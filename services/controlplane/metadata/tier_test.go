@@ -64,7 +64,7 @@ func TestOneObjectPerSegment(t *testing.T) {
 }
 
 // Conversely, discarding an object requires a local replica.
-func TestLocalCopiesGoOnlyBehindAnObject(t *testing.T) {
+func TestEvictionRequiresObject(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	m := sealedTopic(t, 1)
 	drop := func(wanted int) *DropLocal {
@@ -108,7 +108,7 @@ func TestBadObjectIsReplaced(t *testing.T) {
 	must(t, m, mark(segmentOf(m, 0), next+1))
 }
 
-func TestObjectIsRenewed(t *testing.T) {
+func TestRenewedObjectStaysValidUntilReplaced(t *testing.T) {
 	inv.Covers(t, "INV-T3", "INV-T4")
 	m := sealedTopic(t, 1)
 	must(t, m, raise(0, 0))
@@ -145,7 +145,7 @@ func TestObjectIsRenewed(t *testing.T) {
 	refused(t, m, mark(segmentOf(m, 0), 4), OutcomeConflict)
 }
 
-func TestStartMovesOverWholeSegments(t *testing.T) {
+func TestStartAdvancesOnlyToSealedSegmentEnds(t *testing.T) {
 	inv.Covers(t, "INV-T5")
 	m := sealedTopic(t, 3)
 	must(t, m, open("orders", 1, 3, 30, 40))
@@ -181,7 +181,7 @@ func TestStartMovesOverWholeSegments(t *testing.T) {
 	}
 }
 
-func TestCorrectTimes(t *testing.T) {
+func TestCorrectTimesChangesOnlySkewedTimestamps(t *testing.T) {
 	inv.Covers(t, "INV-T12")
 	m := newMachine(t)
 	must(t, m, create("orders", 1))
@@ -227,7 +227,7 @@ func TestCorrectTimes(t *testing.T) {
 }
 
 // In random histories, an obsolete name is never marked, no two uploads share a name, and no live object is obsolete (INV-T7).
-func TestCondemnedStaysCondemned(t *testing.T) {
+func TestObsoleteNameStaysObsolete(t *testing.T) {
 	inv.Covers(t, "INV-T3", "INV-T7")
 	marks, condemnedOnes := 0, 0
 	rapid.Check(t, func(rt *rapid.T) {

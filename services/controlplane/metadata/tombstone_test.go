@@ -38,7 +38,7 @@ func (i job) deletion(at storage.Time) *DeleteTopic {
 	return &DeleteTopic{Name: i.name(), Nonce: i.id(3), Time: at}
 }
 
-func TestOldTombstonesAreBuried(t *testing.T) {
+func TestOldTombstonesAreCompacted(t *testing.T) {
 	inv.Covers(t, "INV-T14", "INV-M12")
 	m := newMachine(t)
 	whole := job(rulesOf(2).wholeTombstones)
@@ -103,7 +103,7 @@ func TestOldTombstonesAreBuried(t *testing.T) {
 // maxBuried is what a topic may take in the memory of every broker for ever after its deletion, in bytes.
 const maxBuried = 60
 
-func TestBuriedTopicsAreSmall(t *testing.T) {
+func TestCompactedTombstonesAreSmall(t *testing.T) {
 	const n = 50_000
 	m := newMachine(t)
 	must(t, m, &AdoptLevel{Level: 2})

@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-func TestPeersMayStartLater(t *testing.T) {
+func TestUnreachablePeersAreNotLoggedDuringStartup(t *testing.T) {
 	before := raftLog.Load()
 	defer raftLog.Store(before)
 	synctest.Test(t, func(t *testing.T) {
@@ -30,7 +30,7 @@ func TestPeersMayStartLater(t *testing.T) {
 	})
 }
 
-func TestLibraryRepeatsNothing(t *testing.T) {
+func TestRepeatedLogLinesAreRateLimited(t *testing.T) {
 	before := raftLog.Load()
 	defer raftLog.Store(before)
 	synctest.Test(t, func(t *testing.T) {

@@ -36,7 +36,7 @@ type returned struct{ addressBook }
 
 func (returned) Returns(storage.BrokerID) uint64 { return 3 }
 
-func TestConnectionsAreNewAfterAReturn(t *testing.T) {
+func TestConnectionIsReplacedWhenBrokerReturns(t *testing.T) {
 	const other storage.BrokerID = 0x2000
 	keys := map[string]bool{}
 	for _, book := range []Addresses{addressBook{other: "b:1"}, returned{addressBook{other: "b:1"}}} {

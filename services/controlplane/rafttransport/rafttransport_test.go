@@ -129,7 +129,7 @@ func (nothing) RecoverFromSnapshot(io.Reader, []sm.SnapshotFile, <-chan struct{}
 func (nothing) Close() error                                                              { return nil }
 
 // Released versions use dragonboat's transport.
-func TestLibraryIsAPeer(t *testing.T) {
+func TestInteroperatesWithDragonboatTransport(t *testing.T) {
 	inv.Covers(t, "INV-O8")
 	p := listen(t, nil)
 	tr, messages, _ := serve(t, p)
@@ -188,7 +188,7 @@ func (s *short) Accept() (net.Conn, error) {
 	return s.Listener.Accept()
 }
 
-func TestOutOfDescriptors(t *testing.T) {
+func TestAcceptResumesAfterDescriptorExhaustion(t *testing.T) {
 	inv.Covers(t, "INV-R15")
 	p := listen(t, nil)
 	address := p.address()
@@ -273,7 +273,7 @@ func (a *authority) source() *transport.Source {
 	return s
 }
 
-func TestRenewedCertificate(t *testing.T) {
+func TestNewConnectionsUseRotatedCertificate(t *testing.T) {
 	files := newAuthority(t)
 	files.issue(1)
 	source := files.source()
@@ -299,7 +299,7 @@ func TestRenewedCertificate(t *testing.T) {
 	}
 }
 
-func TestAddresses(t *testing.T) {
+func TestAcceptsAddressesThatDragonboatRejects(t *testing.T) {
 	for _, addr := range []string{"[::1]:0", "localhost:0", ":0"} {
 		p, err := Listen(t.Context(), addr, nil, slog.New(slog.DiscardHandler))
 		if err != nil {
@@ -349,7 +349,7 @@ func FuzzFrame(f *testing.F) {
 	})
 }
 
-func TestHostileFrames(t *testing.T) {
+func TestMalformedFramesAreRejectedBeforeAllocation(t *testing.T) {
 	frame := append(make([]byte, headerSize), "payload"...)
 	putHeader(frame, kindMessages, true)
 	for i := range frame {

@@ -65,7 +65,7 @@ func TestRemovedBrokerNeverReturns(t *testing.T) {
 	want(t, m, &SetBrokerState{ID: broker, To: BrokerDecommissioning, Nonce: nonce(6)}, OutcomeConflict) // the last one
 }
 
-func TestRangesKeepBrokers(t *testing.T) {
+func TestChangesMustLeaveEnoughBrokersForPolicies(t *testing.T) {
 	inv.Covers(t, "INV-M8")
 	m := founded(t)
 	want(t, m, register(1, 0, 1), OutcomeOK)
@@ -214,7 +214,7 @@ func TestPolicy(t *testing.T) {
 }
 
 // It may not require more brokers than the default policy.
-func TestPoliciesWhileFoundersStart(t *testing.T) {
+func TestPolicyCanBeCreatedBeforeInitialBrokersJoin(t *testing.T) {
 	m := New(storage.CurrentLevel)
 	found := founding(4)
 	found.Brokers = 3

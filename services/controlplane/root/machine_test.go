@@ -83,7 +83,7 @@ func register(boot storage.Boot, group uint64, n byte) *RegisterBroker {
 		AdvertisedLevel: 1}
 }
 
-func TestFoundedOnce(t *testing.T) {
+func TestClusterBootstrapsOnce(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	m := New(storage.CurrentLevel)
 	want(t, m, register(1, 0, 9), OutcomeNotBootstrapped)

@@ -26,7 +26,7 @@ func goldenMoveCommands() []Command {
 	}
 }
 
-func TestMovedBucket(t *testing.T) {
+func TestBucketMoveCarriesClaimAndIsReversible(t *testing.T) {
 	m := New(storage.CurrentLevel)
 	want(t, m, founding(2), OutcomeOK)
 	want(t, m, &ClaimBucket{URL: "a", Next: claimOf(1)}, OutcomeOK)
@@ -54,7 +54,7 @@ func TestMovedBucket(t *testing.T) {
 	}
 }
 
-func TestNoChainsOfMoves(t *testing.T) {
+func TestBucketRedirectsNeverChain(t *testing.T) {
 	moved := 0
 	rapid.Check(t, func(t *rapid.T) {
 		m := New(storage.CurrentLevel)

@@ -36,7 +36,7 @@ func firstSettings() Settings {
 }
 
 // Unset, off and zero stay distinct in the log, in snapshots and in effect.
-func TestEverySettingIsInheritedByItself(t *testing.T) {
+func TestSettingsAreInheritedIndependently(t *testing.T) {
 	inv.Covers(t, "INV-O1")
 	whole := reflect.TypeFor[Settings]()
 	if whole.NumField() != len(settings) {
@@ -91,7 +91,7 @@ func TestEverySettingIsInheritedByItself(t *testing.T) {
 }
 
 // A change to the default that would invalidate another policy is rejected.
-func TestPoliciesInherit(t *testing.T) {
+func TestPoliciesInheritFromDefault(t *testing.T) {
 	m := founded(t)
 	want(t, m, register(1, 0, 1), OutcomeOK)
 	change := func(name string, create bool, c Settings, outcome Outcome) Result {
@@ -119,7 +119,7 @@ func TestPoliciesInherit(t *testing.T) {
 	}
 }
 
-func TestContradictionsAreToldTogether(t *testing.T) {
+func TestAllPolicyConflictsAreReported(t *testing.T) {
 	m := founded(t)
 	want(t, m, register(1, 0, 1), OutcomeOK)
 	r := want(t, m, &UpdatePolicy{Name: "p", Create: true, Nonce: nonce(2), ExpectVersion: 1, Change: Settings{
@@ -143,7 +143,7 @@ func TestContradictionsAreToldTogether(t *testing.T) {
 	}
 }
 
-func TestUnresolvedPolicyMovesNothing(t *testing.T) {
+func TestMissingPolicyRetainsAllData(t *testing.T) {
 	inv.Covers(t, "INV-O2")
 	m := founded(t)
 	want(t, m, register(1, 0, 1), OutcomeOK)
@@ -165,7 +165,7 @@ func TestUnresolvedPolicyMovesNothing(t *testing.T) {
 	}
 }
 
-func TestLikeTheLastSegment(t *testing.T) {
+func TestWithReplicationMatchesLastSegment(t *testing.T) {
 	p := Policy{MinReplicas: 3, Placement: PlacementHard, MinDomains: 3, SpreadBy: "zone"}
 	for rf := 1; rf <= MaxReplicationFactor; rf++ {
 		for _, q := range []int{rf/2 + 1, rf} {

@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestRulesAreFrozen(t *testing.T) {
+func TestReleasedRulesAreUnchanged(t *testing.T) {
 	inv.Covers(t, "INV-M17")
 	if len(byLevel) != int(storage.CurrentLevel) {
 		t.Fatalf("%d levels have rules, the newest is %d", len(byLevel), storage.CurrentLevel)
@@ -53,7 +53,7 @@ func printFields(b *strings.Builder, indent string, v reflect.Value) {
 	}
 }
 
-func TestRecordedLevelDecides(t *testing.T) {
+func TestStoredFeatureLevelSelectsRules(t *testing.T) {
 	inv.Covers(t, "INV-M17", "INV-M1")
 	released := byLevel
 	t.Cleanup(func() { byLevel = released })
@@ -108,7 +108,7 @@ func TestRecordedLevelDecides(t *testing.T) {
 	}
 }
 
-func TestSettingOfALaterLevel(t *testing.T) {
+func TestNewSettingRequiresItsFeatureLevel(t *testing.T) {
 	inv.Covers(t, "INV-M17")
 	i, newest := settingIndex("tiering_delay"), storage.CurrentLevel+1
 	settings[i].since = newest

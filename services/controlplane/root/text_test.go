@@ -9,7 +9,7 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-func TestSettingsAsText(t *testing.T) {
+func TestSettingsRoundTripAsText(t *testing.T) {
 	inv.Covers(t, "INV-O1")
 	full := rulesOf(1).builtIn.Values()
 	week := tiering.Max(7 * 24 * time.Hour)

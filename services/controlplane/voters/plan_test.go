@@ -7,7 +7,7 @@ import (
 )
 
 // A dead broker can still be removed, so that the level can be raised.
-func TestBelowTheLevelOfNumbers(t *testing.T) {
+func TestNoDemotionBelowRequiredFeatureLevel(t *testing.T) {
 	const a, b, c, d storage.BrokerID = 1 << 20, 2 << 20, 3 << 20, 4 << 20
 	three := Members{Voters: []Replica{{a, 0}, {b, 0}, {c, 0}}, Out: map[uint64]struct{}{}}
 	with := func(more ...Replica) Members {

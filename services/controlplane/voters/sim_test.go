@@ -592,7 +592,7 @@ var (
 )
 
 // Brokers join, leave, stop and lose their disks in any order.
-func TestHistories(t *testing.T) {
+func TestMembershipHistoriesKeepInvariants(t *testing.T) {
 	inv.Covers(t, "INV-M6", "INV-M13", "INV-M14")
 	total := map[string]int{}
 	for seed := *simSeed; seed < *simSeed+*simHistories; seed++ {
@@ -612,7 +612,7 @@ func TestHistories(t *testing.T) {
 	}
 }
 
-func TestHistoriesNeedTheRules(t *testing.T) {
+func TestSimulationFailsWithoutEachRule(t *testing.T) {
 	inv.Covers(t, "INV-H1")
 	for off := anyAnswers; off <= appliedOnly; off++ {
 		t.Run(off.String(), func(t *testing.T) {

@@ -6,7 +6,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestTooManyChangesAreAll(t *testing.T) {
+func TestOverflowReportsAllTopics(t *testing.T) {
 	var h Hub
 	w := h.Watch()
 	w.Take()

@@ -15,7 +15,7 @@ type spell struct {
 	low, upper uint64 // MB/s
 }
 
-func TestWhatIsSplit(t *testing.T) {
+func TestSplitDecisionsFollowTrafficHistory(t *testing.T) {
 	id := storage.RangeID{Seq: 1}
 	for _, c := range []struct {
 		name string

@@ -11,7 +11,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestWhoIsWaitedForGoesFirst(t *testing.T) {
+func TestAwaitedSealsRunFirstAndBlockedSealsLast(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := New(1)
 		var mu sync.Mutex

@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage/segment/segmenttest"
 )
 
-func TestCopiesHealEachOther(t *testing.T) {
+func TestReplicasWithDisjointDamageHealEachOther(t *testing.T) {
 	inv.Covers(t, "INV-R4", "INV-R5")
 	made, at := cuts(t, 32)
 	all := brokers(t, 3)
@@ -41,7 +41,7 @@ type discard struct{}
 func (discard) WriteAt(p []byte, _ int64) (int, error) { return len(p), nil }
 
 // An unreachable object is not evidence of loss.
-func TestObjectIsACopy(t *testing.T) {
+func TestObjectIsUsedAsRepairSource(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-R13")
 	made := segmenttest.Build(t, id, 0, 5)
 	seg := &metadata.Segment{ID: id, State: metadata.SegmentSealed, End: made.End, DataBytes: uint64(made.Bytes), Digest: made.Digest, Object: &metadata.Object{Attempt: 1}}

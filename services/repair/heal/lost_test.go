@@ -52,7 +52,7 @@ func cuts(t *testing.T, n int) (segmenttest.Sealed, []boundary) {
 }
 
 // Its placeholder batch is identical on every broker.
-func TestExactlyWhatNobodyHoldsIsLost(t *testing.T) {
+func TestOnlyCorruptBatchIsLost(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-R13")
 	made, at := cuts(t, 12)
 	for name, rotten := range map[string]struct {
@@ -125,7 +125,7 @@ func TestExactlyWhatNobodyHoldsIsLost(t *testing.T) {
 	}
 }
 
-func TestSilentBrokerIsNamed(t *testing.T) {
+func TestUnreachableBrokerIsReportedInsteadOfLoss(t *testing.T) {
 	inv.Covers(t, "INV-R5")
 	made, at := cuts(t, 5)
 	b := brokers(t, 1)[0]
@@ -139,7 +139,7 @@ func TestSilentBrokerIsNamed(t *testing.T) {
 	}
 }
 
-func TestManyAreLost(t *testing.T) {
+func TestLargeLossUsesMultiplePlaceholders(t *testing.T) {
 	f := &sources{ctx: t.Context(), seg: &metadata.Segment{}, copies: []source{{object: true, raw: func(pos int64, n int) ([]byte, error) {
 		data := make([]byte, n)
 		if k := int64(30<<20) - pos; k >= 0 && k < int64(n) {

@@ -8,7 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestShortenedCopiesAreHealed(t *testing.T) {
+func TestTruncatedFooterIsRepairedLocally(t *testing.T) {
 	inv.Covers(t, "INV-R3", "INV-R4")
 	made, at := cuts(t, 12)
 	footer := int64(len(made.File)) - made.Bytes
@@ -42,7 +42,7 @@ func TestShortenedCopiesAreHealed(t *testing.T) {
 	}
 }
 
-func TestOnlyCutRecordsAreLost(t *testing.T) {
+func TestOnlyTruncatedRecordsAreLost(t *testing.T) {
 	inv.Covers(t, "INV-R5")
 	made, at := cuts(t, 12)
 	c := brokers(t, 1)

@@ -19,7 +19,7 @@ func (d *disk) Live() []storage.SegmentID { return nil }
 
 func (d *disk) List() ([]storage.SegmentID, error) { d.lists++; return nil, nil }
 
-func TestRestingBrokerLeavesItsDisk(t *testing.T) {
+func TestIdleBrokerListsReplicasOncePerMinute(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var topic atomic.Pointer[metadata.Topic]
 		topic.Store(&metadata.Topic{MetaVersion: 1})

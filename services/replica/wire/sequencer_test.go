@@ -8,7 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func TestTurns(t *testing.T) {
+func TestSequencerOrdersRequestsAndSkipsGaps(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var all Sequencer
 		var order []int
@@ -33,7 +33,7 @@ func TestTurns(t *testing.T) {
 	})
 }
 
-func TestTurnsAreBounded(t *testing.T) {
+func TestSequencerEvictsIdleSenders(t *testing.T) {
 	var all Sequencer
 	all.Enter(t.Context(), 1, 1, 7)()
 	steady := all.senders[1]
