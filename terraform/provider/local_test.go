@@ -10,26 +10,20 @@ import (
 	"testing"
 )
 
-// freePorts returns the first of n consecutive unused ports.
+// freePorts returns the first of n consecutive unused ports. They are below the ephemeral range,
+// where outgoing connections could take one before the broker binds it.
 func freePorts(t *testing.T, n int) int {
 	t.Helper()
-	for range 100 {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		first := l.Addr().(*net.TCPAddr).Port
-		taken := l.Close()
-		for port := first + 1; port < first+n && taken == nil; port++ {
-			if l, taken = net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port)); taken == nil {
-				taken = l.Close()
-			}
-		}
-		if taken == nil {
-			return first
+	run := 0
+	for port := 20000 + os.Getpid()%1000*10; port < 32768; port++ {
+		l, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
+		if err != nil || l.Close() != nil {
+			run = 0
+		} else if run++; run == n {
+			return port - n + 1
 		}
 	}
-	t.Fatal("no free ports")
+	t.Fatalf("found no %d consecutive unused ports", n)
 	return 0
 }
 

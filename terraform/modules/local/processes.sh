@@ -23,7 +23,7 @@ await() {
   until "$@" >/dev/null 2>&1; do
     tries=$((tries + 1))
     if ! alive "$name" || [ $tries -gt 300 ]; then
-      echo "$name does not start:" >&2
+      echo "$name failed to start:" >&2
       tail -n 5 "$FOLDER/$name.log" >&2
       stop
       exit 1
