@@ -23,7 +23,7 @@ func TestOnlyAllowedBucketsAreAccepted(t *testing.T) {
 	}
 	for url, good := range map[string]bool{
 		"s3://logs/a": true, "s3://logs/a/b?region=y&storage_class=STANDARD_IA": true, "s3://logs": false, "s3://logs/ab": false, "s3://other/a": false,
-		"s3://logs/a?endpoint=http://127.0.0.1:1":                      false, // it would get requests that are signed for another
+		"s3://logs/a?endpoint=http://127.0.0.1:1":                      false, // would receive requests signed for another endpoint
 		"s3://whole/p?endpoint=http://127.0.0.1:9000/&path_style=true": true, "s3://whole": false,
 		"dir:/srv/malachi": true, "dir:///srv/malachi/x?read_only=true": true, "dir:/srv/malachi/../other": false, "dir:/srv/malachi2": false, "dir:/": false, "dir:srv/malachi": false,
 		"minio://127.0.0.1:9000/bkt/p/q?tls=false": true, "minio://127.0.0.1:9000/bkt/p/q": false, "minio://127.0.0.1:9001/bkt/p?tls=false": false,
@@ -42,7 +42,7 @@ func TestOnlyAllowedBucketsAreAccepted(t *testing.T) {
 	}
 }
 
-// plans is a tier that only restores read.
+// plans is a fake tier service for restores.
 type plans struct {
 	Restore
 	mu     sync.Mutex

@@ -30,7 +30,7 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// post is what curl does.
+// post sends a plain HTTP request, as curl would.
 func post(t *testing.T, s *clienttest.Server, method, body string) (int, map[string]any) {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, s.URL()+"/malachi.v1."+method, strings.NewReader(body))
@@ -88,7 +88,7 @@ func TestCreateProduceAndFetchOverPlainHTTP(t *testing.T) {
 	if got := rec["value"].(map[string]any)["text"]; got != `{"a":1,"b":[1,2.5,"x"]}` {
 		t.Errorf("stored is %v, want canonical JSON", got)
 	}
-	// Reads answer HTTP GET, uncached.
+	// Reads support HTTP GET and are not cached.
 	q := url.Values{"connect": {"v1"}, "encoding": {"json"}, "message": {`{"topic":"orders","encoding":"JSON"}`}}
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, s.URL()+"/malachi.v1.FetchService/Fetch?"+q.Encode(), nil)
 	if err != nil {
@@ -102,7 +102,7 @@ func TestCreateProduceAndFetchOverPlainHTTP(t *testing.T) {
 	if res.StatusCode != http.StatusOK || res.Header.Get("Cache-Control") != "no-store" {
 		t.Errorf("GET: %d, Cache-Control %q", res.StatusCode, res.Header.Get("Cache-Control"))
 	}
-	// The cursor goes on behind the record.
+	// The cursor resumes after the record.
 	if _, out = post(t, s, "FetchService/Fetch", fmt.Sprintf(`{"topic":"orders","cursor":%q,"wantAtTail":true}`, out["cursor"])); out["records"] != nil || out["atTail"] != true {
 		t.Errorf("at the end: %v", out)
 	}
@@ -483,7 +483,7 @@ func TestProduceReturnsResultPerRun(t *testing.T) {
 
 func TestOpsPortServesEndpoints(t *testing.T) {
 	s := clienttest.Start(t)
-	for ready := false; !ready; { // the replicas of the last start are looked at first, also where there are none
+	for ready := false; !ready; { // readiness waits for the check of existing replicas
 		res, err := http.Get(s.OpsURL() + "/readyz")
 		if err != nil {
 			t.Fatal(err)
@@ -529,7 +529,7 @@ func TestOpsPortServesEndpoints(t *testing.T) {
 	if res.Header.Get("Access-Control-Allow-Origin") != "http://localhost:5173" || res.Header.Get("Access-Control-Allow-Headers") == "" {
 		t.Errorf("preflight: %v", res.Header)
 	}
-	req.Header.Set("Origin", "http://page.example") // somebody's page on the web has no business with a broker on this machine
+	req.Header.Set("Origin", "http://page.example") // an arbitrary website must not reach a local broker
 	if res, err = http.DefaultClient.Do(req); err != nil {
 		t.Fatal(err)
 	}

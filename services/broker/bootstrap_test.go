@@ -34,7 +34,7 @@ func (l *lines) String() string {
 	return l.buf.String()
 }
 
-// foundBeside has an empty broker found a cluster beside a bucket, and returns what it tells of the cluster and in its log.
+// foundBeside bootstraps a cluster with a bucket, and returns its status and log.
 func foundBeside(t *testing.T, url string) (cluster, said string) {
 	t.Helper()
 	cfg, log := config(t.TempDir()), &lines{}

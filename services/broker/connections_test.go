@@ -47,7 +47,7 @@ func TestConnectionsAreBounded(t *testing.T) {
 	if n, err := dial().Read(make([]byte, 1)); n != 0 || err == nil {
 		t.Errorf("one too many: %d, %v", n, err)
 	}
-	for range 2 { // closing twice gives one place
+	for range 2 { // a double close frees only one slot
 		_ = first.Close()
 	}
 	c := dial()

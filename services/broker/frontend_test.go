@@ -16,7 +16,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane"
 )
 
-// get is what an operations port answers, as soon as it listens.
+// get waits for the ops port and returns its response.
 func get(t *testing.T, url string) (int, string) {
 	t.Helper()
 	for {
@@ -62,7 +62,7 @@ func TestWaitingBrokerIsLiveButNotReady(t *testing.T) {
 	}
 	for _, path := range []string{"/readyz", "/startupz"} {
 		code, text := get(t, "http://"+ports[1]+path)
-		for ; code == 503 && !strings.Contains(text, "no seed responds"); code, text = get(t, "http://"+ports[1]+path) { // its first round of questions
+		for ; code == 503 && !strings.Contains(text, "no seed responds"); code, text = get(t, "http://"+ports[1]+path) { // first discovery round
 			if !strings.Contains(text, "not serving yet: ") {
 				t.Fatalf("%s gives no reason: %s", path, text)
 			}

@@ -60,7 +60,7 @@ func TestGzipRequestsAreAcceptedWithinSizeLimit(t *testing.T) {
 		t.Fatal(err)
 	}
 	read.Header.Set("Content-Type", "application/json")
-	read.Header.Set("Accept-Encoding", "gzip") // answer does not read gzip then
+	read.Header.Set("Accept-Encoding", "gzip") // disables transparent decompression
 	if code, out := answer(t, read); code != http.StatusOK || out["records"] == nil {
 		t.Errorf("a page is compressed, or not there: %d %v", code, out)
 	}

@@ -56,7 +56,7 @@ func TestSplitAndMergeUnderLoad(t *testing.T) {
 				t.Fatalf("round %d: split: %v", round, err)
 			}
 		} else {
-			halves := now[len(now)-2:] // the youngest two: of the last split
+			halves := now[len(now)-2:] // the children of the last split
 			if _, err := admin.MergeRanges(t.Context(), &v1.MergeRangesRequest{Topic: "orders", Ranges: []string{halves[1].GetId(), halves[0].GetId()}}); err != nil {
 				t.Fatalf("round %d: merge: %v", round, err)
 			}
@@ -125,7 +125,7 @@ func TestBusyTopicSplitsUpToPolicyLimit(t *testing.T) {
 		return res.GetTopic().GetActiveRanges()
 	}
 	written := 0
-	for after := 0; after < 500; written++ { // a while longer than it takes to have all
+	for after := 0; after < 500; written++ { // keep writing after the last split
 		if err := errors.Join(c.Produce(t.Context(), "orders", client.Record{Key: fmt.Append(nil, written)}), c.Produce(t.Context(), "one", client.Record{Key: []byte("k")})); err != nil {
 			t.Fatalf("record %d: %v", written, err)
 		}

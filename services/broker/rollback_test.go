@@ -17,7 +17,7 @@ import (
 func TestRolledBackDiskStaysRefused(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	cfg := config(t.TempDir())
-	cfg.RaftDir = t.TempDir() // on another volume, which is not set back
+	cfg.RaftDir = t.TempDir() // a separate volume, which is not rolled back
 	c, stop := serve(t, cfg)
 	if _, err := c.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: "t"}); err != nil {
 		t.Fatal(err)
@@ -34,7 +34,7 @@ func TestRolledBackDiskStaysRefused(t *testing.T) {
 		}
 	}
 	stop()
-	_, stop = serve(t, cfg) // root hears how far the journal is
+	_, stop = serve(t, cfg) // registers the journal position
 	stop()
 
 	cfg.Data = old

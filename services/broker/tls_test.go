@@ -91,7 +91,7 @@ func free(t *testing.T, n int) (out []string) {
 	return out
 }
 
-// logs collects what brokers say.
+// logs collects broker logs.
 type logs struct {
 	mu  sync.Mutex
 	buf bytes.Buffer
@@ -119,7 +119,7 @@ func keyFile(t *testing.T, key byte) string {
 	return path
 }
 
-// secured founds a cluster of three brokers with the given security, and a key file for each, in the order of the files.
+// secured bootstraps three brokers with the given security settings and one key file each.
 func secured(t *testing.T, files transport.Files, keys []string, said *logs) (brokers []*broker.Broker, rpc []string) {
 	t.Helper()
 	ports := free(t, 15)
@@ -219,7 +219,7 @@ func TestClusterOverTLS(t *testing.T) {
 		t.Errorf("the end of the certificate is no metric: %v", err)
 	}
 
-	// Without TLS: refused, and told in one line.
+	// Plaintext is rejected with a one-line explanation.
 	if res, err := http.Get("http://" + brokers[0].APIAddr() + "/"); err == nil {
 		_ = res.Body.Close()
 		if res.StatusCode != http.StatusBadRequest {

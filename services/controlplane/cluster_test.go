@@ -44,7 +44,7 @@ type cluster struct {
 
 	gone     int // brokers that are not in nodes any more
 	settings func(*Config)
-	level    storage.Level // that brokers understand; 0: the present one
+	level    storage.Level // supported feature level; 0 means current
 
 	mu   sync.Mutex
 	book map[storage.BrokerID]string
@@ -53,7 +53,7 @@ type cluster struct {
 	away map[storage.BrokerID]time.Duration
 }
 
-// peer is one broker's folder and what runs in it.
+// peer is one broker's directory and control plane.
 type peer struct {
 	cl   *cluster
 	id   storage.BrokerID
@@ -88,7 +88,7 @@ func (cl *cluster) absent(b storage.BrokerID) time.Duration {
 	return cl.away[b]
 }
 
-// probe asks another broker's control plane, as brokers do by a call.
+// probe simulates the probe RPC.
 func (cl *cluster) probe(ctx context.Context, b storage.BrokerID, group uint64, number uint32) (storage.Boot, error) {
 	var cp *ControlPlane
 	cl.set(func() {
@@ -152,7 +152,7 @@ func freeAddress() (string, error) {
 	return l.Addr().String(), l.Close()
 }
 
-// add makes a broker with an empty disk; the first one founds.
+// add creates a broker with an empty disk. The first one bootstraps.
 func (cl *cluster) add() *peer {
 	cl.t.Helper()
 	n := len(cl.nodes) + cl.gone
@@ -172,7 +172,7 @@ func (cl *cluster) add() *peer {
 	return p
 }
 
-// start opens the next boot as a broker does: it asks a member for admission, if it is no founder and one runs.
+// start boots a broker, first requesting admission from a running member if it needs one.
 func (p *peer) start() error {
 	ctx, cancel := context.WithTimeout(p.cl.t.Context(), time.Minute)
 	defer cancel()
@@ -181,7 +181,7 @@ func (p *peer) start() error {
 		for _, o := range p.cl.controlPlanes() {
 			patience := time.Minute
 			if !id.Joining {
-				patience = time.Second // as brokers that are members ask
+				patience = time.Second // the timeout that existing members use
 			}
 			asking, cancel := context.WithTimeout(ctx, patience)
 			defer cancel()
@@ -191,7 +191,7 @@ func (p *peer) start() error {
 			case errors.Is(err, storage.ErrDataDirRefused):
 				return err
 			case err != nil:
-				continue // nobody could be asked: root judges by itself
+				continue // no member responded, so registration decides
 			}
 			id.Generation = a.Generation
 			break
@@ -260,7 +260,7 @@ func (cl *cluster) running() []*peer {
 	return slices.DeleteFunc(slices.Clone(cl.nodes), func(p *peer) bool { return p.cp == nil })
 }
 
-// settled waits until every group has so many voters and followers, seen from each running broker.
+// settled waits until every running broker sees the given numbers of voters and non-voters in every group.
 func (cl *cluster) settled(voters, nonVoting int) {
 	cl.t.Helper()
 	cl.settledGroups(5, voters, nonVoting)
@@ -436,7 +436,7 @@ func TestRequestsSurviveLeaderCrash(t *testing.T) {
 		cl.start(cl.nodes[i])
 		cl.agree(topics)
 	}
-	// Without a quorum there is no answer, and no wrong one.
+	// Without a quorum, requests fail instead of returning stale data.
 	cl.nodes[1].kill()
 	cl.nodes[2].kill()
 	cl.nodes[0].cp.cfg.CommandTimeout = time.Second
@@ -541,7 +541,7 @@ func TestOfflineVoterIsReplacedAndRejoins(t *testing.T) {
 	topics := map[string]storage.TopicUID{"before": cl.nodes[1].create("before").UID}
 	lost := cl.nodes[1]
 	lost.kill()
-	cl.set(func() { cl.away[lost.id] = time.Hour }) // with nobody to take over, nothing happens
+	cl.set(func() { cl.away[lost.id] = time.Hour }) // no replacement is available yet
 	fourth := cl.add()
 	cl.start(fourth)
 	last := ""
@@ -551,13 +551,13 @@ func TestOfflineVoterIsReplacedAndRejoins(t *testing.T) {
 			return slices.Contains(g.Voters, lost.id) || len(g.Voters) != 3
 		})
 	}, func() string { return last })
-	cl.settled(3, 1) // of the lost one a new replica is expected
+	cl.settled(3, 1) // the lost broker gets a new non-voting replica
 	topics["meanwhile"] = fourth.create("meanwhile").UID
 	cl.start(lost)
 	topics["back"] = lost.create("back").UID
 	cl.agree(topics)
 	cl.settled(3, 1)
-	lost.kill() // and a plain restart of it, with nobody asked
+	lost.kill() // restart without requesting admission
 	asked := cl.nodes
 	cl.set(func() { cl.nodes = []*peer{lost} })
 	cl.start(lost)
@@ -644,7 +644,7 @@ func TestShardWithoutQuorumAffectsOnlyItsTopics(t *testing.T) {
 		cl.start(cl.add())
 	}
 	cl.settledGroups(17, 3, 2)
-	// The votes of one go to the two others, so that not all groups have the same voters. It is the only one of its zone: neither of the two is preferred.
+	// Spread one broker's votes over two others, so that groups have different voters. It is alone in its zone, so neither is preferred.
 	const i = 2
 	cl.unseen(cl.nodes[i], true)
 	within(t, 2*time.Minute, func() bool {
@@ -683,7 +683,7 @@ func TestShardWithoutQuorumAffectsOnlyItsTopics(t *testing.T) {
 	within(t, 2*time.Minute, func() bool { return third.cp.Status().Leaderless == 0 }, func() string { return fmt.Sprintf("%+v", third.cp.Status()) })
 }
 
-// unseen has the others reach a broker no more, and have missed it for long; or ends that.
+// unseen starts or ends a long partition of a broker.
 func (cl *cluster) unseen(p *peer, on bool) {
 	cl.set(func() {
 		cl.away[p.id], cl.dead[p.id], cl.cut[p.id] = 0, on, on
@@ -728,14 +728,14 @@ func TestBrokersJoinFromSnapshotAfterCompaction(t *testing.T) {
 	cl.settledGroups(2, 3, 0)
 	cl.agree(topics)
 	create("three", 60)
-	for _, p := range cl.nodes { // what a snapshot says of the members is what a restart finds
+	for _, p := range cl.nodes { // a restart reads the membership from the snapshot
 		p.kill()
 		create("without-"+p.id.String(), 30)
 		cl.start(p)
 		cl.agree(topics)
 	}
 	cl.settledGroups(2, 3, 0)
-	cl.nodes[0].kill() // the founder: one that joined by a snapshot leads
+	cl.nodes[0].kill() // forces a leader that joined from a snapshot
 	create("led-by-another", 5)
 	cl.agree(topics)
 }
@@ -816,7 +816,7 @@ func TestFollowerCanChangePolicyAndFeatureLevel(t *testing.T) {
 		t.Fatalf("nothing: %v", err)
 	}
 	var g errgroup.Group
-	for _, n := range cl.nodes { // "any version" from all at once: each is applied, none undoes another
+	for _, n := range cl.nodes { // concurrent unconditional updates must all apply
 		g.Go(func() error {
 			age := time.Duration(1+n.id>>60) * time.Minute
 			_, err := n.cp.UpdatePolicy(ctx, PolicyUpdate{Settings: root.Settings{SegmentMaxAge: &age}})
@@ -841,7 +841,7 @@ func TestFollowerCanChangePolicyAndFeatureLevel(t *testing.T) {
 	}
 }
 
-// namedPolicies: topics are bound to policies that exist, over any broker; a policy that is gone leaves the binding.
+// namedPolicies checks that topics can bind only to existing policies, and that a binding outlives its policy.
 func namedPolicies(t *testing.T, cl *cluster) {
 	t.Helper()
 	ctx, a, b := t.Context(), cl.nodes[0].cp, cl.nodes[1].cp
@@ -889,7 +889,7 @@ func TestRemovedBrokerStops(t *testing.T) {
 	cl := three(t)
 	cl.start(cl.add())
 	cl.settled(3, 1)
-	out := cl.nodes[0] // it founded all groups, and leads some
+	out := cl.nodes[0] // the initial member of all groups, and leader of some
 	if err := out.cp.SetBrokerState(t.Context(), out.id, root.BrokerDecommissioning); err != nil {
 		t.Fatal(err)
 	}
@@ -924,7 +924,7 @@ func TestShrinkToOneVoterDuringReadKeepsReplicating(t *testing.T) {
 			for range 4 {
 				readers.Go(func() {
 					for ctx.Err() == nil {
-						_, _ = cp.read(ctx, r.Shard) // for the load alone: no answer counts while members change
+						_, _ = cp.read(ctx, r.Shard) // only generates load
 					}
 				})
 			}
@@ -944,7 +944,7 @@ func TestShrinkToOneVoterDuringReadKeepsReplicating(t *testing.T) {
 	cl.agree(topics)
 }
 
-// openAlone opens the folder without asking anybody, for two seconds.
+// openAlone opens the directory for two seconds without requesting admission.
 func (p *peer) openAlone(t *testing.T) (*ControlPlane, error) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 	defer cancel()

@@ -25,7 +25,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// node is one broker's folder, opened as often as a test likes.
+// node is a broker directory that a test can open repeatedly.
 type node struct {
 	t     *testing.T
 	cfg   Config
@@ -46,7 +46,7 @@ func newNode(t *testing.T) *node {
 	}
 }
 
-// open opens the folder, which the test closes at its end.
+// open opens the directory until the test ends.
 func (n *node) open() (*ControlPlane, error) {
 	c, err := Open(n.t.Context(), n.cfg, n.id, n.deps)
 	if err == nil {
@@ -70,7 +70,7 @@ func (n *node) start() *ControlPlane {
 	return c
 }
 
-// refusedUnchanged opens the folder, which must be refused without a byte of it changed.
+// refusedUnchanged checks that opening the directory fails and does not modify it.
 func (n *node) refusedUnchanged(want error) {
 	n.t.Helper()
 	before := tree(n.t, n.cfg.Dir)
@@ -245,7 +245,7 @@ func TestConcurrentCreatesOfOneName(t *testing.T) {
 	if err := g.Wait(); err != nil || wins.Load() != 1 || exists.Load() != 15 {
 		t.Fatalf("%d won, %d found it there, %v", wins.Load(), exists.Load(), err)
 	}
-	// One intent, many times at once: one topic, and everybody has it.
+	// Concurrent duplicates of one request create one topic.
 	nonce, err := c.NewNonce()
 	if err != nil {
 		t.Fatal(err)
@@ -278,7 +278,7 @@ func TestRetryAfterLostResponseIsIdempotent(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	// The command is applied, and nobody hears the answer.
+	// The command is applied, but the response is lost.
 	r, err := c.findShard("orders")
 	if err != nil {
 		t.Fatal(err)
@@ -297,7 +297,7 @@ func TestRetryAfterLostResponseIsIdempotent(t *testing.T) {
 	if err := c.DeleteTopic(t.Context(), TopicDelete{Name: "orders"}); err != nil {
 		t.Fatal(err)
 	}
-	// Now an old copy of the command arrives.
+	// A delayed duplicate arrives.
 	if _, err := c.host.Propose(t.Context(), r.shard, cmd); err != nil {
 		t.Fatal(err)
 	}
@@ -311,7 +311,7 @@ func TestRetryAfterLostResponseIsIdempotent(t *testing.T) {
 	if !errors.Is(err, storage.ErrOutcomeUnknown) && !errors.Is(err, storage.ErrUnavailable) {
 		t.Fatalf("with a cancelled context: %v", err)
 	}
-	// Whatever became of it, the same intent may be tried again.
+	// The request can be retried whatever its outcome.
 	if _, err := c.CreateTopic(t.Context(), NewTopic{Name: "never", Nonce: nonce}); err != nil {
 		t.Fatal(err)
 	}
@@ -612,7 +612,7 @@ func TestCloseUnderLoad(t *testing.T) {
 	}
 	c = n.start()
 	for i, count := range names {
-		for j := range count { // what was answered is there
+		for j := range count { // acknowledged topics must exist
 			if _, ok := c.CachedTopic(fmt.Sprintf("t-%d-%d", i, j)); !ok {
 				t.Fatalf("t-%d-%d was answered and is gone", i, j)
 			}

@@ -38,7 +38,7 @@ func TestRestartWithNewAddressAndHostname(t *testing.T) {
 	for _, hostname := range []string{"elsewhere", "and-elsewhere"} {
 		done := make(chan result)
 		go func() {
-			// The name of this thread alone. It is never unlocked, so the thread ends with the goroutine.
+			// Change only this thread's hostname. The thread stays locked, so it exits with the goroutine.
 			runtime.LockOSThread()
 			if err := unix.Unshare(unix.CLONE_NEWUTS); err != nil {
 				done <- result{err: fmt.Errorf("no host name of our own: %w", err)}
@@ -82,7 +82,7 @@ func TestRestartWithNewAddressAndHostname(t *testing.T) {
 			t.Fatalf("the folder was not opened under another host name: %v", err)
 		}
 	}
-	c = n.start() // and home again
+	c = n.start() // back on the original host
 	if _, err := c.ReadTopic(t.Context(), "orders"); err != nil {
 		t.Fatal(err)
 	}
@@ -92,7 +92,7 @@ func TestForeignDirectoriesAreRejected(t *testing.T) {
 	inv.Covers(t, "INV-M11", "INV-R11")
 	n := newNode(t)
 	n.id.Bootstrapping = false
-	n.refusedUnchanged(storage.ErrDataDirRefused) // an empty folder of a broker that had one
+	n.refusedUnchanged(storage.ErrDataDirRefused) // an existing broker with an empty directory
 	n.id.Bootstrapping = true
 	c := n.start()
 	n.create(c, "orders")
@@ -108,7 +108,7 @@ func TestForeignDirectoriesAreRejected(t *testing.T) {
 	other.id.Cluster[0]++
 	other.refusedUnchanged(storage.ErrDataDirRefused)
 	other = *n
-	other.id.Bootstrapping = true // a founding that was done already is not done again
+	other.id.Bootstrapping = true // must not bootstrap twice
 	c, err := other.open()
 	if err != nil {
 		t.Fatal(err)
@@ -178,7 +178,7 @@ func TestOnlyOneOfTwoClonesRegisters(t *testing.T) {
 		want  error
 	}{
 		{1, 3, storage.CurrentLevel, nil},
-		{1, 3, storage.CurrentLevel, nil}, // asked again, as of another member
+		{1, 3, storage.CurrentLevel, nil}, // a retry through another member
 		{2, 3, storage.CurrentLevel, storage.ErrDataDirRefused},
 		{3, 4, 0, storage.ErrNewerFormat},
 		{3, 4, storage.CurrentLevel, nil},
@@ -221,14 +221,14 @@ func TestNewerLevelIsRefusedUnchanged(t *testing.T) {
 	n.deps.Level = storage.CurrentLevel
 	n.refusedUnchanged(storage.ErrNewerFormat)
 
-	// Without the note of the level the machine itself finds out, and stops.
+	// Without the level file, the state machine detects the level and stops.
 	if err := os.Remove(filepath.Join(n.cfg.Dir, raft.LevelFile)); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := n.open(); !errors.Is(err, storage.ErrNewerFormat) {
 		t.Fatalf("open: %v", err)
 	}
-	n.refusedUnchanged(storage.ErrNewerFormat) // and noted it
+	n.refusedUnchanged(storage.ErrNewerFormat) // the level file was written
 
 	n.deps.Level = storage.CurrentLevel + 1
 	c = n.start()
@@ -311,7 +311,7 @@ func TestPortInUse(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), n.cfg.RaftAddress+" is in use") || strings.Contains(err.Error(), "\n") {
 		t.Fatalf("a port in use: %v", err)
 	}
-	n.cfg.RaftAddress = "127.0.0.1:0" // and the folder is free again
+	n.cfg.RaftAddress = "127.0.0.1:0" // the directory lock was released
 	n.start()
 }
 

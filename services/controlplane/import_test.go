@@ -15,7 +15,7 @@ func TestImportIncludesConsumerGroups(t *testing.T) {
 	n := newNode(t)
 	n.deps.Level = storage.FirstLevel
 	_ = n.start().Close()
-	n.deps.Level = storage.CurrentLevel // a newer build, in a cluster that an older one has founded
+	n.deps.Level = storage.CurrentLevel // a newer version in a cluster bootstrapped by an older one
 	c := n.start()
 	bring := func(name string) (topic *metadata.Topic, refused []error) {
 		t.Helper()

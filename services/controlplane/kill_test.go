@@ -16,8 +16,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// victim is what the child process of TestAcknowledgedTopicsSurviveRepeatedKills does: found or reopen, register, then create topics and print each name
-// once its creation was answered, until it is killed.
+// victim is the child process. It starts a control plane, then creates topics and prints each acknowledged name until it is killed.
 func victim(dir string, boot storage.Boot) error {
 	ctx := context.Background()
 	c, err := Open(ctx, Config{Dir: dir, Vnodes: 4, ElectionTimeout: 200 * time.Millisecond},
@@ -54,7 +53,7 @@ func TestAcknowledgedTopicsSurviveRepeatedKills(t *testing.T) {
 	ready := 0
 	const starts = 16
 	for boot := range starts {
-		// Early kills first: every few milliseconds of the founding. The last ones hit the load, however slow the machine is.
+		// Early kills hit the bootstrap. The last ones hit topic creation, however slow the machine is.
 		wait, load := time.Duration(5+boot*boot*3)*time.Millisecond, 0
 		if boot >= starts-4 {
 			wait, load = 0, 100
@@ -86,8 +85,7 @@ func TestAcknowledgedTopicsSurviveRepeatedKills(t *testing.T) {
 	}
 }
 
-// killed runs the victim for a while, or until it has printed so many lines, kills it, and returns its whole lines and what it
-// complained of.
+// killed runs the victim up to a time or line limit, kills it, and returns its complete output lines and errors.
 func killed(t *testing.T, dir string, boot int, wait time.Duration, load int) (lines []string, stderr string) {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestAcknowledgedTopicsSurviveRepeatedKills$")

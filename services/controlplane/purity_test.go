@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 )
 
-// pureImports are all that a state machine may import: nothing that knows a clock, a disk, a network, a process or chance.
+// pureImports lists what a state machine may import: no clock, I/O or randomness.
 var pureImports = map[string]bool{
 	"bufio": true, "bytes": true, "cmp": true, "encoding/base64": true, "encoding/binary": true, "encoding/hex": true, "errors": true, "fmt": true, "hash": true, "hash/crc32": true, "io": true,
 	"iter": true, "maps": true, "math": true, "math/bits": true, "slices": true, "sort": true, "strconv": true, "strings": true, "unicode/utf8": true, "unique": true,
@@ -27,10 +27,10 @@ var pureImports = map[string]bool{
 	"github.com/malachilog/malachi/tiering":                        true,
 }
 
-// pureTime are the names of package time that are values and no clock.
+// pureTime lists the names in package time that do not read the clock.
 var pureTime = map[string]bool{"Duration": true, "Millisecond": true, "Second": true, "Hour": true, "ParseDuration": true}
 
-// impurities says what in a file could make two replicas differ or a machine act by itself.
+// impurities reports the nondeterministic constructs in a file.
 func impurities(f *ast.File) []string {
 	var out []string
 	for _, i := range f.Imports {
@@ -91,7 +91,7 @@ func TestStateMachinesArePure(t *testing.T) {
 			t.Errorf("only %d files in %s", files, dir)
 		}
 	}
-	// The check itself sees.
+	// Verify that the check detects violations.
 	bad, err := parser.ParseFile(token.NewFileSet(), "bad.go", `package bad
 import ("math/rand"; "os"; "time")
 var counter int

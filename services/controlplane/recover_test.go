@@ -37,7 +37,7 @@ func TestRecoverFromOneSurvivingVoter(t *testing.T) {
 		name := fmt.Sprintf("topic-%d", i)
 		topics[name] = cl.nodes[i%3].create(name).UID
 	}
-	cl.agree(topics) // a command is answered once two of three hold it: the one that is left may not
+	cl.agree(topics) // a command commits on two of three, so the survivor may lag
 	left, dead := cl.nodes[1], []*peer{cl.nodes[0], cl.nodes[2]}
 	for _, p := range cl.nodes {
 		p.kill()
@@ -124,7 +124,7 @@ func TestRecoverFromNonVoter(t *testing.T) {
 	}
 	cl.set(func() { cl.nodes, cl.gone = left, 3 })
 	cl.start(left[0])
-	cl.start(left[1]) // it was not given up: it follows again
+	cl.start(left[1]) // not declared lost, so it rejoins
 	cl.settled(1, 1)
 	topics["after"] = left[1].create("after").UID
 	if st, err := left[1].cp.ReadState(t.Context()); err != nil || st.TieringVersion != 77 {

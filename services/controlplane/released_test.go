@@ -23,7 +23,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// machine is what both state machines are to a log.
+// machine is the common interface of both state machines.
 type machine interface {
 	apply(entry []byte) (answer []byte, ok bool, err error)
 	snapshot(io.Writer) error
@@ -34,7 +34,7 @@ type rootMachine struct{ *root.Machine }
 
 func (m rootMachine) apply(entry []byte) ([]byte, bool, error) {
 	r, err := m.Apply(entry)
-	r.Detail = "" // words for people
+	r.Detail = "" // not compared
 	return r.Encode(), r.Outcome == root.OutcomeOK && !r.Already, err
 }
 func (m rootMachine) snapshot(w io.Writer) error { return m.Snapshot().Write(w) }

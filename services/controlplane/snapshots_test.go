@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// moved moves a stopped broker's folder, as to another disk.
+// moved moves a stopped broker's directory.
 func (p *peer) moved() {
 	p.cl.t.Helper()
 	to := p.cfg.Dir + "-moved"
@@ -121,7 +121,7 @@ func TestUnrelatedSubdirectoriesAreLeftAlone(t *testing.T) {
 			t.Fatalf("it was %s\nand is %s", before, after)
 		}
 	}
-	// Under the name that the library needs, there is no way around it.
+	// A directory with the name that dragonboat needs is an error.
 	hostname, err := os.Hostname()
 	if err != nil {
 		t.Fatal(err)

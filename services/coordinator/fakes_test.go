@@ -26,7 +26,7 @@ func newWorld(t testing.TB, ids ...storage.BrokerID) *world {
 	return &world{fakecluster.New(t, ids...)}
 }
 
-// coordinator is one within whose Run the test's goroutine is: what it spawns runs until the test ends.
+// coordinator returns a coordinator whose background tasks run until the test ends.
 func (w *world) coordinator() *Coordinator {
 	c := New(Config{Self: w.Self, Boot: 1}, w.deps())
 	ctx, cancel := context.WithCancel(context.WithoutCancel(w.T.Context()))
@@ -52,7 +52,7 @@ func (w *world) deps() Deps {
 	}
 }
 
-// after lets time pass: in a bubble of synctest it costs none.
+// after advances virtual time.
 func after(d time.Duration) { <-time.After(d) }
 
 // repair returns the repair service that works with c.

@@ -21,20 +21,20 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// bubble runs a test in which time costs nothing.
+// bubble runs a test in virtual time.
 func bubble(t *testing.T, f func(t *testing.T)) {
 	t.Helper()
 	synctest.Test(t, f)
 }
 
-// beside runs a pass in the background and returns what tells of its end.
+// beside runs a seal in the background and returns its result channel.
 func beside(c *Coordinator, id storage.SegmentID, why replication.Reason) <-chan error {
 	done := make(chan error, 1)
 	go func() { done <- c.sealSegment(c.ctx, id, why) }()
 	return done
 }
 
-// ended fails the test unless the pass has ended well.
+// ended fails the test unless the seal succeeded.
 func ended(t *testing.T, done <-chan error) {
 	t.Helper()
 	synctest.Wait()
@@ -115,7 +115,7 @@ func TestDamagedReplicaDoesNotCountTowardQuorum(t *testing.T) {
 				w.Brokers[brokerA].Vote = rangelog.Vote{End: 10, Pos: 1000, Digest: 77}
 				w.Brokers[brokerB].Unreachable = true
 				w.Brokers[brokerC].FenceErr = fmt.Errorf("a page is gone: %w", fault)
-				w.Brokers[brokerC].Vote = rangelog.Vote{End: 50, Pos: 5000, Digest: 55} // what it says counts for nothing
+				w.Brokers[brokerC].Vote = rangelog.Vote{End: 50, Pos: 5000, Digest: 55} // this vote must be ignored
 			})
 			done := beside(c, seg.ID, replication.ReasonFailed)
 			after(10 * time.Second)
@@ -181,7 +181,7 @@ func TestSealEndsWhenAnotherCoordinatorSealsFirst(t *testing.T) {
 		if by := c.AllBlocked(); len(by) != 1 {
 			t.Fatalf("blocked: %v", by)
 		}
-		w.Do(func() { // a racer's pass is over before this one looks again
+		w.Do(func() { // a competing seal finishes before the retry
 			for _, b := range w.Brokers {
 				b.FenceErr, b.Unreachable = storage.ErrSealed, false
 			}
@@ -211,7 +211,7 @@ func TestProduceToBlockedRangeReturnsReason(t *testing.T) {
 		if !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), "1 of 3 replicas are reachable, 2 are needed") {
 			t.Fatalf("the caller is told %v", err)
 		}
-		after(ensureOpenTimeout) // the work of the call that was given up
+		after(ensureOpenTimeout) // let the abandoned call finish
 		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = false, false })
 		head, err := c.EnsureHead(t.Context(), seg.ID.Range.Topic, seg.ID.Range)
 		if err != nil || head.ID.Seq != seg.ID.Seq+1 {
@@ -389,7 +389,7 @@ func TestReplicaThatCannotSendDataLosesVote(t *testing.T) {
 	})
 }
 
-// headed is a topic whose next segment the broker would head, of all these.
+// headed returns a topic whose next primary would be the given broker.
 func headed(t *testing.T, w *world, by storage.BrokerID) *metadata.Topic {
 	t.Helper()
 	for i := range 1000 {
@@ -490,7 +490,7 @@ func TestUnconfirmedOpenIsPlacedElsewhere(t *testing.T) {
 		if s := w.Segment(seg.ID); s.State != metadata.SegmentAbandoned {
 			t.Errorf("recorded %+v", s)
 		}
-		w.Do(func() { w.Brokers[brokerC].Unreachable = false }) // who is told of the late open
+		w.Do(func() { w.Brokers[brokerC].Unreachable = false }) // so that it receives the late open
 		after(openRetryDelay)
 	})
 }
@@ -572,7 +572,7 @@ func TestForcedSealRequiresDecommissionedBrokers(t *testing.T) {
 		blocked := make(chan error, 1)
 		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = true, true })
 		go func() { blocked <- c.sealSegment(c.ctx, seg.ID, replication.ReasonFailed) }()
-		synctest.Wait() // the pass has seen that both are away
+		synctest.Wait() // the seal has seen that both are offline
 		giveUp := func(why error) {
 			t.Helper()
 			if _, err := w.repair(c).Resolve(t.Context(), seg.ID, nil, true); !errors.Is(err, why) || w.Segment(seg.ID).State != metadata.SegmentOpen {
@@ -581,7 +581,7 @@ func TestForcedSealRequiresDecommissionedBrokers(t *testing.T) {
 		}
 		giveUp(storage.ErrConflict)
 		w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDecommissioning })
-		giveUp(storage.ErrConflict) // broker B is only away
+		giveUp(storage.ErrConflict) // broker B is only offline
 		w.Do(func() { w.Brokers[brokerB].Unreachable = false })
 		giveUp(storage.ErrConflict) // two of three vote: nothing is lost
 	})

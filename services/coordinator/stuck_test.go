@@ -78,7 +78,7 @@ func TestUnrecordedSealIsResumed(t *testing.T) {
 	}
 }
 
-// heads asks for the open segments of some ranges at once, each until it has one, as producers do.
+// heads requests open segments concurrently and retries, as producers do.
 func heads(t *testing.T, w *world, c *Coordinator, topics []*metadata.Topic) {
 	t.Helper()
 	done := make(chan error, len(topics))

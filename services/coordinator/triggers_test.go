@@ -64,7 +64,7 @@ func TestSealTriggers(t *testing.T) {
 	}
 }
 
-// flap has broker C come and go, each for as long, for ten minutes, and counts how often the range's set is found wanting.
+// flap toggles broker C for ten minutes and counts how often the segment is due to roll.
 func flap(w *world, c *Coordinator, r *metadata.Range, every time.Duration) (rolls int) {
 	for i := range int(10 * time.Minute / every) {
 		w.Do(func() { w.Absent[brokerC] = time.Duration(i % 2) })
@@ -149,7 +149,7 @@ func TestPolicyChangeRollsImmediately(t *testing.T) {
 		if why := c.findSealReason(r, c.brokersByID()); why != replication.ReasonUnderReplicated {
 			t.Fatalf("wanting %q", why)
 		}
-		// The pass counts by what is recorded with the segment, not by the policy of now: one vote of one is enough.
+		// The seal uses the segment's own quorum, not the current policy's.
 		if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonUnderReplicated); err != nil {
 			t.Fatal(err)
 		}

@@ -123,7 +123,7 @@ func TestRandomPlacementsSatisfyConstraints(t *testing.T) {
 	})
 }
 
-// spread demands that no domain has two more than another that has some to give.
+// spread checks that no domain has two more replicas than another with spare brokers.
 func spread(t *rapid.T, good []Broker, got []storage.BrokerID) {
 	chosen, all := domainsOf(good, got), map[string]int{}
 	for _, b := range good {
@@ -217,7 +217,7 @@ func TestHardPlacementRequiresEnoughDomains(t *testing.T) {
 	if _, err := Choose(1, brokers, 3, hard); err == nil || !strings.HasSuffix(err.Error(), ", 1 draining") {
 		t.Fatalf("what is missing is not told: %v", err)
 	}
-	// Where a broker without the attribute is, nobody knows: it is no third zone, and gives way to one.
+	// A broker without the attribute does not count as a zone.
 	if got, err := Choose(1, zoned("a", "b", ""), 3, hard); err == nil || !strings.Contains(err.Error(), "finds 2") {
 		t.Fatalf("an unknown zone for a third: %v, %v", got, err)
 	}
@@ -231,7 +231,7 @@ func TestHardPlacementRequiresEnoughDomains(t *testing.T) {
 	if got := mustChoose(t, 1, zoned("a", "a", "b"), 3, soft); len(got) != 3 {
 		t.Fatalf("soft: %v", got)
 	}
-	// What failed lately is still better than too few domains, but not first.
+	// A recently failed broker is used to reach enough domains, but not as primary.
 	hard.Avoid = map[storage.BrokerID]bool{5: true}
 	for key := range uint64(50) {
 		got := mustChoose(t, key, zoned("a", "a", "a", "b", "c"), 3, hard)

@@ -7,7 +7,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// BenchmarkProduce is a request to an own primary that answers at once: what the way down costs, without network and disk.
+// BenchmarkProduce measures the produce path to a local primary, without network or disk.
 func BenchmarkProduce(b *testing.B) {
 	for _, n := range []int{1, 16} {
 		b.Run(fmt.Sprint(n, " batches"), func(b *testing.B) {

@@ -56,7 +56,7 @@ func TestBlockedRangeDoesNotDelayOthers(t *testing.T) {
 	}
 }
 
-// sea is a topic in heavy weather: its segments are closed, its ranges split, and its primaries slow. It implements Heads and Router.
+// sea is a topic with random seals, splits and slow primaries. It implements Heads and Router.
 type sea struct {
 	*world
 	at sync.Mutex // guards the rest
@@ -104,7 +104,7 @@ func (s *sea) Append(seg *metadata.Segment, b []byte, done func(wire.Appended, e
 	for records.Next(&r) {
 		d.names[string(r.Key)] = string(r.Value)
 	}
-	if seg.Primary() != self { // it comes there when it comes
+	if seg.Primary() != self { // forwarding adds a random delay
 		later(s.while(30), func() {
 			if err := s.take(d); err != nil {
 				done(wire.Appended{}, err)
@@ -115,7 +115,7 @@ func (s *sea) Append(seg *metadata.Segment, b []byte, done func(wire.Appended, e
 	return s.take(d)
 }
 
-// take refuses now and then what it takes a moment later: a drain lapses.
+// take occasionally rejects a batch that it accepts later, as when a drain expires.
 func (s *sea) take(d *drop) error {
 	s.at.Lock()
 	defer s.at.Unlock()
@@ -146,7 +146,7 @@ func (s *sea) settle(last *drop) {
 	}
 }
 
-// storm closes the open segment of some range, and refuses what is not committed in it; or splits the range, too.
+// storm seals or splits a random range and rejects its uncommitted batches.
 func (s *sea) storm() {
 	s.at.Lock()
 	defer s.at.Unlock()
@@ -201,7 +201,7 @@ func TestKeyOrderSurvivesSegmentAndRangeChanges(t *testing.T) {
 					t.Errorf("seed %d, batch %d: %v", seed, i, r.GetError())
 				}
 			}
-			<-time.After(time.Second) // until the weather is over
+			<-time.After(time.Second) // wait for the faults to stop
 			s.at.Lock()
 			defer s.at.Unlock()
 			got := map[string][]string{}

@@ -205,7 +205,7 @@ func (w *world) takes(a appending) {
 	w.took[a.seg.ID.Seq] = append(w.took[a.seg.ID.Seq], a.name)
 }
 
-// later calls f when time has passed: in a bubble of synctest it costs none.
+// later calls f after a delay in virtual time.
 func later(d time.Duration, f func()) { time.AfterFunc(d, f) }
 
 func TestBatchOrderSurvivesRejections(t *testing.T) {
@@ -306,7 +306,7 @@ func TestBatchOrderSurvivesRejections(t *testing.T) {
 					}
 					w.mu.Lock()
 					defer w.mu.Unlock()
-					var last []string // where each batch was taken for good, in order
+					var last []string // where each batch was finally accepted, in order
 					seqs := make([]uint32, 0, len(w.took))
 					for seq := range w.took {
 						seqs = append(seqs, seq)
@@ -489,7 +489,7 @@ func TestPartlyRejectedBatchReportsEachPart(t *testing.T) {
 	for name, c := range map[string]struct {
 		after   time.Duration // the other part is answered
 		err     error
-		unknown bool // what is told of it
+		unknown bool // its reported outcome
 	}{
 		"in":            {after: time.Millisecond},
 		"not answered":  {after: time.Hour, unknown: true},
@@ -528,7 +528,7 @@ func TestPartlyRejectedBatchReportsEachPart(t *testing.T) {
 	}
 }
 
-// split ends a range and gives its halves a head each.
+// split splits a range and opens a segment in each half.
 func (w *world) split(id storage.RangeID) {
 	w.mu.Lock()
 	r := w.machine.View().TopicByUID(topicUID).Range(id)
@@ -661,11 +661,11 @@ func TestUnknownRecordsFailTheCall(t *testing.T) {
 	}
 }
 
-// knows is the router to a primary that judges by a table of producers.
+// knows is a router whose primary deduplicates with a producer table.
 type knows struct {
 	table *producers.Table
 	took  []batch.Header
-	later bool // it refuses by done
+	later bool // reject through the callback
 }
 
 func (k *knows) Append(_ *metadata.Segment, b []byte, done func(wire.Appended, error)) error {

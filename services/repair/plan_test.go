@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// step makes the next change of a segment's copies, if there is one.
+// step applies the segment's next replica change, if any.
 func (w *world) step(c *Service, id storage.SegmentID) *metadata.UpdateReplicas {
 	w.T.Helper()
 	t := w.Topic(id.Range.Topic)
@@ -54,7 +54,7 @@ func TestNewReplicaIsConfirmedBeforeOldIsDropped(t *testing.T) {
 			if cmd := w.step(c, seg.ID); cmd != nil {
 				t.Fatalf("the copy is not made yet, and it does %+v", cmd)
 			}
-			// The target makes it: not confirmed unless it is proved.
+			// The target confirms only a verified replica.
 			w.Self = brokerD
 			target := w.service()
 			w.Do(func() { w.HealErr = storage.ErrCorrupt })
@@ -82,7 +82,7 @@ func TestNewReplicaIsConfirmedBeforeOldIsDropped(t *testing.T) {
 	}
 }
 
-// steps makes all changes that a segment needs, with every target proving its copy, and returns who holds copies then.
+// steps runs a segment's repair to completion and returns its replicas.
 func (w *world) steps(id storage.SegmentID) []storage.BrokerID {
 	w.T.Helper()
 	c := w.service()
@@ -211,8 +211,8 @@ func TestReplicaIsDeletedOnlyIfMetadataExcludesIt(t *testing.T) {
 	here := w.AddSealed(topic, brokerA, brokerB, brokerC)
 	open := w.AddOpen(topic, 2, brokerB, brokerC, brokerD)
 	later, stranger := elsewhere.ID, elsewhere.ID
-	later.Seq = 9                // of a topic that is known, but ahead of what this broker has heard
-	stranger.Range.Topic[15] = 1 // of a topic that it has never heard of
+	later.Seq = 9                // not in this broker's metadata yet
+	stranger.Range.Topic[15] = 1 // an unknown topic
 	w.Listed = []storage.SegmentID{elsewhere.ID, here.ID, open.ID, later, stranger}
 	w.LiveSegments = []storage.SegmentID{stranger, later, open.ID}
 	c.Upkeep.Heal(t.Context())

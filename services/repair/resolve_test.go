@@ -50,7 +50,7 @@ func TestLossIsRecordedOnlyBeyondLongestReplica(t *testing.T) {
 		refused(offset(6), storage.ErrConflict, "decommission")
 		w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDecommissioning })
 		refused(offset(4), storage.ErrInvalid, "--lost-from 6") // broker B holds more
-		refused(offset(7), storage.ErrInvalid, "--lost-from 6") // nobody holds that much
+		refused(offset(7), storage.ErrInvalid, "--lost-from 6") // no replica holds that much
 		w.Do(func() { w.Brokers[brokerB].Verified = holds(10, 1000, 78) })
 		refused(offset(6), storage.ErrConflict, "does not match the metadata")
 
@@ -141,7 +141,7 @@ func TestOnlyUnrecoverableBatchesAreDeclaredLost(t *testing.T) {
 		if plan, err = c.Resolve(t.Context(), seg.ID, nil, false); err != nil || plan.CanLoseFrom != nil {
 			t.Errorf("nothing more is lost: %+v, %v", plan, err)
 		}
-		w.Do(func() { w.Lost = places }) // together they give the recorded digest with what would stand there: a restore knows that, and not the places
+		w.Do(func() { w.Lost = places }) // with placeholders the digest matches; a restore knows the digest but not the lost regions
 		if plan, err = c.Resolve(t.Context(), seg.ID, nil, false); err != nil || plan.CanLoseFrom == nil || *plan.CanLoseFrom != 3 {
 			t.Errorf("what nobody holds is told as there: %+v, %v", plan, err)
 		}

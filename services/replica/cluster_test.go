@@ -41,7 +41,7 @@ type cluster struct {
 	asked   map[replication.Reason]int
 }
 
-// node is one of them. While it is cut, calls to it find nobody.
+// node is one broker. Calls to it fail while it is partitioned.
 type node struct {
 	*Service
 	router *router.Router
@@ -219,7 +219,7 @@ func (c *cluster) must(from *node, seg *metadata.Segment, value string) wire.App
 	return o.a
 }
 
-// until waits for a condition that others bring about.
+// until polls a condition.
 func (c *cluster) until(what string, cond func() bool) {
 	c.t.Helper()
 	tick := time.NewTicker(2 * time.Millisecond)
@@ -341,7 +341,7 @@ func TestFencedAppendsResolveFromSealedEnd(t *testing.T) {
 	if o := <-c.send(p, seg, "late"); !errors.Is(o.err, storage.ErrStaleRoute) {
 		t.Fatalf("a fenced primary takes an append: %+v", o)
 	}
-	for _, b := range []*node{f, g} { // a pass reaches them, though the primary does not
+	for _, b := range []*node{f, g} { // reachable by the coordinator, but not by the primary
 		if _, err := b.Fence(t.Context(), id, nil); err != nil {
 			t.Fatal(err)
 		}
@@ -475,7 +475,7 @@ func TestQuorumCheckFailsWithoutFollowersOrAfterFence(t *testing.T) {
 	c.asksForAPass(seg)
 }
 
-// asksForAPass: an append that can never be committed makes the primary ask for a pass.
+// asksForAPass checks that an append that cannot commit makes the primary request a seal.
 func (c *cluster) asksForAPass(seg *metadata.Segment) {
 	c.t.Helper()
 	waits := c.send(c.brokers[0], seg, "never")

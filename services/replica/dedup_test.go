@@ -108,7 +108,7 @@ func (c *cluster) next(r storage.RangeID, q int, set ...storage.BrokerID) *metad
 	return seg
 }
 
-// end closes a segment where the vote of the first of these brokers ends, and seals the copies of all of them. Others are away.
+// end seals a segment on the given brokers, at the first one's end.
 func (c *cluster) end(seg *metadata.Segment, voters ...storage.BrokerID) {
 	c.t.Helper()
 	var votes []rangelog.Vote

@@ -87,7 +87,7 @@ func TestReadersShareOneTailRequest(t *testing.T) {
 			}
 		}
 		f.mu.Lock()
-		// Between two looks there may be nobody for a moment: then the next one asks anew. Without sharing it would be 6,000 times.
+		// A new request may start whenever no reader is waiting. Without sharing there would be 6,000.
 		if most := 2 * int(time.Minute/tailWait); f.asked > most {
 			t.Errorf("the primary was asked %d times in a minute, want %d at most", f.asked, most)
 		}

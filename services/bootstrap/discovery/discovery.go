@@ -59,7 +59,7 @@ type Config struct {
 	Start [16]byte
 }
 
-// Validate reports every fault at once, each wrapping storage.ErrInvalid.
+// Validate reports all errors, each wrapping storage.ErrInvalid.
 func (c Config) Validate() error {
 	var faults []error
 	fault := func(format string, args ...any) {

@@ -23,7 +23,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// memMarker is a marker in memory; next is the id that Found draws.
+// memMarker is an in-memory marker; next is the cluster ID that a bootstrap generates.
 type memMarker struct {
 	mu      sync.Mutex
 	cluster storage.ClusterID
@@ -87,7 +87,7 @@ func (p *peer) stop() {
 	}
 }
 
-// addresses takes free ports, in rising order.
+// addresses returns free addresses in ascending order.
 func addresses(t *testing.T, n int) (out []string) {
 	t.Helper()
 	for range n {
@@ -131,7 +131,7 @@ func newPeer(t *testing.T, id storage.BrokerID, cfg Config, marker *memMarker) *
 	return p
 }
 
-// noLeaks looks for goroutines that are left when everything registered later was cleaned up.
+// noLeaks checks for leaked goroutines after all later cleanups have run.
 func noLeaks(t *testing.T) {
 	before := goleak.IgnoreCurrent()
 	t.Cleanup(func() { goleak.VerifyNone(t, before) })
@@ -188,11 +188,11 @@ func TestThreeBrokersBootstrapOneCluster(t *testing.T) {
 	if got := peers[0].GossipAddresses(ctx); !slices.Equal(got, []string{"gossip-0", "gossip-1"}) {
 		t.Fatalf("gossip addresses %v", got)
 	}
-	// Again, at once, from the marker.
+	// A second call returns immediately, from the marker.
 	if out, err := peers[0].Discover(ctx); err != nil || out.Cluster != (storage.ClusterID{1}) || out.Bootstrapped {
 		t.Fatalf("settled again: %+v, %v", out, err)
 	}
-	// The founder comes back without its disk: it joins what the others keep.
+	// The bootstrap broker returns with an empty disk and joins the existing cluster.
 	peers[2].stop()
 	p := newPeer(t, 9, Config{RPC: list[0], List: list}, &memMarker{next: 9})
 	if got := <-p.settle(ctx); got.err != nil || got.out.Cluster != (storage.ClusterID{1}) || got.out.Bootstrapped {
@@ -229,7 +229,7 @@ func TestBrokerWithoutBootstrapSettingJoins(t *testing.T) {
 	if !hello() {
 		t.Fatal("a broker without an order says that it has one")
 	}
-	// The seed gets a cluster, but nobody to admit; then one who can't; then one who can.
+	// The seed has a cluster but no admitter, then a failing one, then a working one.
 	if err := seed.marker.Join(storage.ClusterID{7}); err != nil {
 		t.Fatal(err)
 	}
@@ -326,10 +326,10 @@ func TestInitBootstrapsCluster(t *testing.T) {
 	}
 }
 
-// command is what a person types in these tests.
+// command is the operator's request in these tests.
 func command(address string, ignore bool) string { return fmt.Sprint("found ", address, " ", ignore) }
 
-// until returns when a broker says that it waits for something.
+// until waits for a broker to report a wait reason.
 func (p *peer) until(ctx context.Context, t *testing.T, parts ...string) {
 	t.Helper()
 	tick := time.NewTicker(time.Millisecond)
@@ -384,7 +384,7 @@ func TestWipedBootstrapBrokerWaitsAndRejoins(t *testing.T) {
 	p := newPeer(t, 9, Config{RPC: at[0], Alone: true, Seeds: at}, &memMarker{next: 9})
 	end := p.settle(ctx)
 	p.until(ctx, t, "no response from "+at[1]+", "+at[2], command(at[0], true))
-	newPeer(t, 2, Config{RPC: at[1]}, &memMarker{})              // it never was of the cluster
+	newPeer(t, 2, Config{RPC: at[1]}, &memMarker{})              // never a member
 	for strings.Contains(p.Waits(), at[1]) && ctx.Err() == nil { // until that has answered
 		p.until(ctx, t, "no response from "+at[2])
 	}
@@ -448,7 +448,7 @@ func TestClusterIsDiscoveredFromBucket(t *testing.T) {
 	}
 	p.stop()
 
-	// Whom it waits for was recorded at another address meanwhile.
+	// The awaited broker has since registered another address.
 	p = founder([]BucketCluster{{other, at[1:]}})
 	p.bucketClusters = []BucketCluster{{other, addresses(t, 1)}}
 	if out, v, err := p.runRound(ctx, nil); err != nil || out.Cluster != other {

@@ -13,24 +13,22 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// The simulation runs Decide and ResponseOf, the code that brokers run, on up to five brokers whose questions and answers travel apart, are
-// late or lost, and whose processes stop at any instant. A broker's disk holds its cluster; all else is gone with the process. Disks are
-// wiped too, where all brokers are asked: by the list, as seeds, or because the bucket names them. What must never be: two clusters on the disks.
+// The simulation runs the real Decide and ResponseOf on up to five brokers. Requests and responses are delayed or lost, and processes crash at any point. Only the cluster ID is durable. Disks are also wiped in configurations that query every broker. The invariant is that the disks never hold two clusters.
 
 const simMax = 4
 
-// Stages of what one broker has asked another in its round.
+// Stages of a query.
 const (
 	idle      = iota
-	asked     // the question is under way
-	answering // the answer is under way
+	asked     // request in flight
+	answering // response in flight
 	answered
 )
 
-// question is what a broker has under way with another.
+// question is a query from one broker to another.
 type question struct {
 	stage uint8
-	// What was answered.
+	// The response.
 	cluster uint8
 	broker  uint8
 	flags   uint8 // 1 wants, 2 joining, 4 has its list
@@ -41,40 +39,40 @@ type simBroker struct {
 	disk  uint8 // its cluster; 0 none
 	id    uint8 // changes with a wipe
 	down  bool
-	order bool // told to found alone by a command; lives until the round ends
+	order bool // an operator requested a single-broker bootstrap; lasts one round
 	asks  [simMax]question
-	// What it keeps of the round before if that came to Again, and whom the bucket named, by bits.
+	// State kept from a repeated round, and the brokers listed in the bucket, as bitmasks.
 	again bool
 	seen  [simMax]uint8
 	known uint8
-	// The call that may make it a member: to whom, for which cluster, and whether the answer is under way.
+	// The pending join request.
 	joinTo, joinFor, joinStage uint8
 }
 
-// world is comparable, so that a state is met once.
+// world is comparable, so that each state is visited once.
 type world struct {
 	brokers                [simMax]simBroker
-	clusters               uint8 // that were ever founded
-	recorded               uint8 // in the bucket: who ever was of a cluster, by bits
-	crashes, wipes, orders uint8 // that may still happen
+	clusters               uint8 // ever bootstrapped
+	recorded               uint8 // bitmask of the members listed in the bucket
+	crashes, wipes, orders uint8 // remaining budget
 }
 
-// setting is what does not change.
+// setting is the fixed configuration of a run.
 type setting struct {
 	n int
-	// lists are the founding lists by broker; a broker without one has all others as seeds.
+	// lists holds each broker's founders list. A broker without one uses all others as seeds.
 	lists [simMax][]int
-	// alone are those that their configuration tells to found alone.
+	// alone marks brokers configured for a single-broker bootstrap.
 	alone [simMax]bool
 	// seeds, if not nil, are the seeds by broker instead.
 	seeds *[simMax][]int
 	// bucket: all of them are configured with one.
 	bucket bool
-	// gone: the last broker never comes, and commands to found say so. Who gives one waits for all others.
+	// gone means that the last broker never starts, and bootstrap commands exclude it.
 	gone bool
-	// members are of cluster 1 from the beginning.
+	// members start in cluster 1.
 	members []int
-	// Faults of the harness itself, to see that it would notice.
+	// Injected bugs that the simulation must detect.
 	lateAnswers bool
 }
 
@@ -100,7 +98,7 @@ func (s *setting) standing(w *world, i int) LocalState {
 	}
 }
 
-// living is how many brokers there are that may come.
+// living returns the number of brokers that can start.
 func (s *setting) living() int {
 	if s.gone {
 		return s.n - 1
@@ -138,7 +136,7 @@ type event struct {
 
 func (e event) String() string { return fmt.Sprintf("%d %s %d", e.i, e.what, e.j) }
 
-// next calls do with the world after each thing that can happen next.
+// next calls do with each successor state.
 func (s *setting) next(w world, do func(event, world)) {
 	for i := range s.n {
 		b := &w.brokers[i]
@@ -169,7 +167,7 @@ func (s *setting) next(w world, do func(event, world)) {
 	}
 }
 
-// nextOfSeeker is what a running broker of no cluster may see next.
+// nextOfSeeker enumerates the transitions of a running broker that has no cluster.
 func (s *setting) nextOfSeeker(w world, i int, do func(event, world)) {
 	b := w.brokers[i]
 	if b.joinStage != idle {
@@ -217,7 +215,7 @@ func (s *setting) begin(w *world, i int) {
 	}
 }
 
-// answer is what j answers now.
+// answer returns j's current response.
 func (s *setting) answer(w *world, j int) question {
 	a := ResponseOf("", s.standing(w, j))
 	q := question{stage: answering, cluster: a.Cluster[0], broker: uint8(a.Broker)}
@@ -229,7 +227,7 @@ func (s *setting) answer(w *world, j int) question {
 	return q
 }
 
-// answers are what i has heard in its round.
+// answers returns the responses of i's current round.
 func (s *setting) answers(w *world, i int) (answers []Response) {
 	if len(s.lists[i]) > 0 {
 		answers = append(answers, ResponseOf(simAddress(i), s.standing(w, i)))
@@ -251,7 +249,7 @@ func (s *setting) answers(w *world, i int) (answers []Response) {
 	return answers
 }
 
-// before are the answers of i's round before, as far as Decide looks at them.
+// before returns the relevant responses of i's previous round.
 func (s *setting) before(w *world, i int) []Response {
 	b := &w.brokers[i]
 	if !b.again {
@@ -266,7 +264,7 @@ func (s *setting) before(w *world, i int) []Response {
 	return answers
 }
 
-// decide ends i's round with what was heard so far, and carries the verdict out.
+// decide ends i's round and applies the decision.
 func (s *setting) decide(w world, i int) (event, world) {
 	b := &w.brokers[i]
 	answers := s.answers(&w, i)
@@ -306,21 +304,21 @@ func (s *setting) decide(w world, i int) (event, world) {
 	return event{i: i, what: "waits: " + v.Why}, w
 }
 
-// belong puts a cluster on i's disk, and i on the cluster's record in the bucket.
+// belong stores the cluster on i's disk and lists i in the bucket.
 func (s *setting) belong(w *world, i int, cluster uint8) {
 	b := &w.brokers[i]
 	*b = simBroker{disk: cluster, id: b.id}
 	s.record(w, i)
 }
 
-// record puts i on the record in the bucket. What the sentence above asks of it holds while that is up to date: from the admission on.
+// record lists i in the bucket, which must happen at admission.
 func (s *setting) record(w *world, i int) {
 	if s.bucket {
 		w.recorded |= 1 << i
 	}
 }
 
-// nextOfJoin moves the call that may make i a member, or loses it.
+// nextOfJoin advances or drops i's join request.
 func (s *setting) nextOfJoin(w world, i int, do func(event, world)) {
 	b := w.brokers[i]
 	over := func(v world, what string) {
@@ -329,7 +327,7 @@ func (s *setting) nextOfJoin(w world, i int, do func(event, world)) {
 	}
 	over(w, "gives its call up")
 	if j := int(b.joinTo); b.joinStage == asked && !w.brokers[j].down {
-		if w.brokers[j].disk == b.joinFor { // another, or none: refused, which is as if given up
+		if w.brokers[j].disk == b.joinFor { // otherwise the request is rejected
 			v := w
 			v.brokers[i].joinStage = answering
 			s.record(&v, i)
@@ -369,7 +367,7 @@ func (s *setting) start(crashes, wipes, orders uint8) (w world) {
 	return w
 }
 
-// explore meets every state that can come, up to a number of them, and returns the first way to two clusters.
+// explore visits reachable states up to a limit, and returns the first trace that leads to two clusters.
 func (s *setting) explore(from world, limit int) (states int, whole bool, clusters map[string]int, bad string) {
 	type step struct {
 		before world
@@ -508,10 +506,10 @@ func randomSetting(r *rand.Rand) setting {
 		whole[i] = i
 	}
 	switch r.IntN(6) {
-	case 0: // orders to single brokers
+	case 0: // single-broker bootstrap commands
 	case 4:
 		s.alone[r.IntN(s.n)] = true
-	case 5: // the first founds, the others know it, and it has the bucket
+	case 5: // the first broker bootstraps with a bucket, and is the others' seed
 		s.alone[0], s.bucket, s.seeds = true, true, &[simMax][]int{nil, {0}, {0}, {0}}
 	case 1: // a list of some, the others only join
 		k := 1 + r.IntN(s.n)
@@ -537,7 +535,7 @@ func randomSetting(r *rand.Rand) setting {
 	return s
 }
 
-// whole reports whether all brokers are asked by who founds.
+// whole reports whether a bootstrap queries every broker.
 func (s *setting) whole() bool {
 	return slices.Contains(s.alone[:], true) || !slices.ContainsFunc(s.lists[:s.n], func(l []int) bool { return len(l) != s.n })
 }

@@ -45,7 +45,7 @@ func TestDelayedDuplicatesHaveNoEffect(t *testing.T) {
 	}
 	none := sealing(0)
 	none.Nonce = Nonce{}
-	refused(t, m, none, OutcomeConflict) // what was dropped is no nonce
+	refused(t, m, none, OutcomeConflict) // a cleared nonce matches nothing
 	first := next(0)
 	first.Nonce = Nonce{}
 	refused(t, m, first, OutcomeInvalid)

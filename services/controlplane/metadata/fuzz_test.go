@@ -7,7 +7,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// FuzzApply: bytes from outside never panic, and what is not applied changes nothing.
+// FuzzApply checks that arbitrary input never panics and that rejected commands change nothing.
 func FuzzApply(f *testing.F) {
 	roll := seal("orders", 1, 0, 10, 12)
 	roll.Next = open("orders", 1, 1, 10, 13)
@@ -39,7 +39,7 @@ func FuzzApply(f *testing.F) {
 	})
 }
 
-// FuzzRestore: a snapshot from outside never panics; what it restores to can be written and restored again.
+// FuzzRestore checks that arbitrary input never panics and that accepted snapshots round-trip.
 func FuzzRestore(f *testing.F) {
 	m := newMachine(f)
 	must(f, m, create("orders", 1))

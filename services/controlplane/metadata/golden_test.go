@@ -86,7 +86,7 @@ func goldenPolicyCommands() []Command {
 	return []Command{initCommand(everything), bound, bound, other, wrong, orders, bind(1, 20, "dear"), bind(1, 20, "dear"), bind(2, 21, "../x"), bind(2, 22, "")}
 }
 
-// goldenWantedCommands is a log of copies whose wanted number is that of a policy, and of an eviction.
+// goldenWantedCommands covers policy-driven replica counts and eviction.
 func goldenWantedCommands() []Command {
 	three := open("bills", 1, 0, 0, 10)
 	three.Replicas, three.Quorum, three.ReplicationFactor = []storage.BrokerID{brokerA, brokerB, brokerC}, 2, 3
@@ -105,7 +105,7 @@ func goldenWantedCommands() []Command {
 	}
 }
 
-// goldenRenewCommands is a log of an object that is made anew.
+// goldenRenewCommands covers replacing an object.
 func goldenRenewCommands() []Command {
 	sealed := seal("bills", 1, 0, 500, 11)
 	raise := func(expect uint32, renew bool) *RaiseAttempt {
@@ -119,7 +119,7 @@ func goldenRenewCommands() []Command {
 		raise(0, false), mark(1), raise(1, false), raise(1, true), mark(1), mark(2), mark(2), raise(2, false), raise(2, true)}
 }
 
-// goldenPlacesCommands is a log of losses with whole batches behind them.
+// goldenPlacesCommands covers losses followed by intact batches.
 func goldenPlacesCommands() []Command {
 	sealed := seal("bills", 1, 0, 500, 11)
 	lose := func(version uint64, n byte, from storage.Offset, places ...LostPlace) *ResolveSegment {
@@ -130,14 +130,14 @@ func goldenPlacesCommands() []Command {
 		lose(0, 20, 500), lose(0, 20, 500, b), lose(0, 20, 500, b), lose(1, 21, 500, a), lose(1, 21, 500, a, b), lose(2, 22, 250, a)}
 }
 
-// goldenRestoredCommands is a log of an import that says when it was.
+// goldenRestoredCommands covers an import with a restore time.
 func goldenRestoredCommands() []Command {
 	c := importTopic(10)
 	c.Topic.RestoreTime = 960
 	return []Command{initCommand(everything), c, importSegments(0, importedSegment(1, 0, 10), lostSegment(2, 10, 30)), finishImport(10, false)}
 }
 
-// goldenTimesCommands is a log in which a wrong clock is made good.
+// goldenTimesCommands covers clock corrections.
 func goldenTimesCommands() []Command {
 	correct := func(version uint64, beyond, now, until, by storage.Time) *CorrectTimes {
 		return &CorrectTimes{TopicName: "bills", Topic: uid(1), Beyond: beyond, Now: now, ExpectVersion: version, Until: until, By: by}
@@ -213,7 +213,7 @@ func golden(t *testing.T, path string, commands []Command) {
 	replayGolden(t, lines, len(commands))
 }
 
-// replayGolden uses nothing but the file, as a later build will whose encoder has moved on.
+// replayGolden replays the file without using the current encoder.
 func replayGolden(t *testing.T, lines []string, want int) {
 	t.Helper()
 	m := New(storage.CurrentLevel)

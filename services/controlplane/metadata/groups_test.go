@@ -90,7 +90,7 @@ func TestGroupsAreImportedWithTheirTopic(t *testing.T) {
 	m := newMachine(t)
 	must(t, m, importTopic(9))
 	must(t, m, restoring(3))
-	must(t, m, importTopic(10)) // begins anew
+	must(t, m, importTopic(10)) // restarts the import
 	id := GroupID{uid(1), "readers"}
 	if g := m.View().Group(id); g != nil {
 		t.Fatalf("a group of another import: %+v", g)

@@ -8,7 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// importRanges are a closed range of two segments that a restore has ended, and the one that goes on.
+// importRanges returns a two-segment range sealed by a restore, and its successor.
 func importRanges() []*Range {
 	old := &Range{ID: rangeID(1, 0), State: RangeSealed, SealedEnd: 30, NextSegment: 5, Restored: true}
 	next := &Range{ID: rangeID(1, 0), State: RangeActive, Parents: []Parent{{Range: old.ID, End: 30}}}
@@ -61,7 +61,7 @@ func TestImportIsAtomic(t *testing.T) {
 	if r := must(t, m, importSegments(0, importedSegment(1, 0, 10))); !r.Already {
 		t.Error("imported twice")
 	}
-	refused(t, m, importSegments(1, importedSegment(2, 11, 20)), OutcomeInvalid) // a hole that nobody is told of
+	refused(t, m, importSegments(1, importedSegment(2, 11, 20)), OutcomeInvalid) // an unreported gap
 	refused(t, m, importSegments(1, importedSegment(1, 10, 20)), OutcomeInvalid)
 	refused(t, m, importSegments(1, importedSegment(5, 10, 20)), OutcomeInvalid)
 	bare := importedSegment(2, 10, 20)
@@ -134,7 +134,7 @@ func TestInterruptedImportCanRestartOrAbort(t *testing.T) {
 	refused(t, m, importTopic(12), OutcomeExists)
 	broken := importTopic(13)
 	broken.Ranges = broken.Ranges[:1]
-	refused(t, m, broken, OutcomeInvalid) // nobody owns the keyspace
+	refused(t, m, broken, OutcomeInvalid) // the keyspace is not covered
 	broken = importTopic(13)
 	broken.Ranges[1].Parents[0].End++
 	refused(t, m, broken, OutcomeInvalid)

@@ -164,7 +164,7 @@ func TestTopicLifecycle(t *testing.T) {
 	if got := topicOf(t, m, 1); got.State != TopicDeleting || got.MetaVersion != 4 {
 		t.Fatalf("deleting: %+v", got)
 	}
-	must(t, m, create("orders", 7)) // the name is free at once
+	must(t, m, create("orders", 7)) // the name is free immediately
 	refused(t, m, open("orders", 1, 0, 0, 8), OutcomeConflict)
 	must(t, m, &ForgetTopic{Name: "orders", UID: uid(1)})
 	if m.View().TopicByUID(uid(1)) != nil || m.View().Tombstone(uid(1)) == nil {
@@ -172,7 +172,7 @@ func TestTopicLifecycle(t *testing.T) {
 	}
 	reborn := create("elsewhere", 1)
 	reborn.Nonce = nonce(60)
-	refused(t, m, reborn, OutcomeConflict) // a uid has one life
+	refused(t, m, reborn, OutcomeConflict) // a UID is never reused
 }
 
 func TestSegmentLifecycle(t *testing.T) {
@@ -290,12 +290,12 @@ func TestSealIsRecordedOnce(t *testing.T) {
 	must(t, m, create("orders", 1))
 	must(t, m, open("orders", 1, 0, 0, 10))
 	recorded := must(t, m, seal("orders", 1, 0, 10, 11)).Segment
-	// A racer with other values is told the record.
+	// A competing seal gets the stored result.
 	r := refused(t, m, seal("orders", 1, 0, 12, 12), OutcomeConflict)
 	if !reflect.DeepEqual(r.Segment, recorded) {
 		t.Fatalf("racer sees %+v, recorded %+v", r.Segment, recorded)
 	}
-	// So is the same intent, whatever values it brings the second time.
+	// So does a retry, even with different values.
 	r = refused(t, m, seal("orders", 1, 0, 12, 11), OutcomeOK)
 	if !r.Already || !reflect.DeepEqual(r.Segment, recorded) {
 		t.Fatalf("retry sees %+v, already %v", r.Segment, r.Already)
@@ -440,7 +440,7 @@ func TestDuplicateCommandsAreIdempotent(t *testing.T) {
 	}
 	other := create("orders", 1)
 	other.InitialRanges = 2
-	refused(t, m, other, OutcomeExists) // same nonce, other settings: not the same intent
+	refused(t, m, other, OutcomeExists) // same nonce, different settings
 
 	labels, later := map[string]string{"v": "1"}, map[string]string{"v": "2"}
 	u := &UpdateTopic{Name: "orders", UID: uid(1), Nonce: nonce(2), ExpectVersion: 1, Labels: &labels}
@@ -468,7 +468,7 @@ func TestDuplicateCommandsAreIdempotent(t *testing.T) {
 	d := &DeleteTopic{Name: "orders", Nonce: nonce(7)}
 	must(t, m, d)
 	refused(t, m, c, OutcomeNotFound) // does not revive what was deleted
-	must(t, m, create("orders", 8))   // the next life of the name
+	must(t, m, create("orders", 8))   // reuses the name
 	if r := refused(t, m, d, OutcomeOK); !r.Already || r.UID != uid(1) {
 		t.Fatalf("late deletion: %+v", r)
 	}
@@ -477,7 +477,7 @@ func TestDuplicateCommandsAreIdempotent(t *testing.T) {
 	refused(t, m, c, OutcomeNotFound)
 	refused(t, m, &ForgetTopic{Name: "orders", UID: uid(1)}, OutcomeOK)
 
-	// The memory survives a snapshot.
+	// Nonces survive a snapshot.
 	m2 := New(storage.CurrentLevel)
 	if err := m2.Restore(bytes.NewReader(snapshot(t, m))); err != nil {
 		t.Fatal(err)

@@ -327,7 +327,7 @@ func TestReplicasAgree(t *testing.T) {
 		"*metadata.AdvanceStart 1", "*metadata.AdvanceStart 4", "*metadata.ForgetSegments 1", "*metadata.ForgetSegments 4", "*metadata.CorrectTimes 1", "*metadata.ReplaceRanges 1 split",
 		"*metadata.ReplaceRanges 1 merge", "*metadata.ReplaceRanges 4", "*metadata.ReplaceRanges 5"}
 	missing := func(branch string) bool { return tally[branch] == 0 }
-	for round := 0; round < 6 || round < 60 && slices.ContainsFunc(branches, missing); round++ { // some take luck
+	for round := 0; round < 6 || round < 60 && slices.ContainsFunc(branches, missing); round++ { // some branches are rare
 		rapid.Check(t, func(t *rapid.T) { replicasAgree(t, tally) })
 	}
 	t.Logf("branches: %v", tally)
@@ -367,7 +367,7 @@ func replicasAgree(t *rapid.T, tally map[string]int) {
 			t.Fatalf("%T applied twice makes another state: %+v, %+v, %+v", cmd, ra, first, second)
 		}
 		if _, raised := cmd.(*RaiseAttempt); raised && first.Outcome == OutcomeOK && second.Outcome == OutcomeConflict {
-			first.Outcome = OutcomeConflict // a name is used by one upload: whoever has no answer raises again
+			first.Outcome = OutcomeConflict // each name belongs to one upload, so a retry must raise again
 		}
 		if first.Outcome == OutcomeOK && (second.Outcome != OutcomeOK || !second.Already || !reflect.DeepEqual(first.Segment, second.Segment)) {
 			t.Fatalf("%T: the first copy answers %+v, the second %+v", cmd, first, second)
@@ -397,7 +397,7 @@ type oldView struct {
 	was  []byte
 }
 
-// branch names what a command came to.
+// branch names a command's outcome.
 func branch(cmd Command, r Result) string {
 	s := fmt.Sprintf("%T %d", cmd, r.Outcome)
 	if c, ok := cmd.(*ReplaceRanges); ok && r.Outcome == OutcomeOK {
@@ -449,7 +449,7 @@ func (h *history) check(t *rapid.T, v *View) {
 	})
 }
 
-// checkClosed: what is sealed stays as recorded; who holds copies changes by one broker at a time, and what remains only shrinks.
+// checkClosed verifies that a seal never changes, replicas change one at a time, and the remaining data only shrinks.
 func checkClosed(t *rapid.T, old, now *Segment) {
 	times, d := *now, now.Details() // CorrectTimes may change them: see its own test
 	times.CreateTime, times.SealTime = old.CreateTime, old.SealTime

@@ -34,7 +34,7 @@ func TestReplicasMoveBetweenBrokers(t *testing.T) {
 	m, id := sealedOnThree(t)
 	seg := func() *Segment { return topicOf(t, m, 1).Segment(id) }
 	refused(t, m, change(id, 0, ReplicaDrop, brokerA), OutcomeConflict)    // two copies would stay
-	refused(t, m, change(id, 0, ReplicaConfirm, brokerD), OutcomeConflict) // of which no byte was ever to come
+	refused(t, m, change(id, 0, ReplicaConfirm, brokerD), OutcomeConflict) // never incoming
 	refused(t, m, change(id, 0, ReplicaIncoming, brokerA), OutcomeConflict)
 	must(t, m, change(id, 0, ReplicaIncoming, brokerD))
 	if s := seg(); len(s.Replicas) != 3 || !slices.Equal(s.Incoming(), []storage.BrokerID{brokerD}) || s.ReplicaVersion != 1 {
@@ -43,7 +43,7 @@ func TestReplicasMoveBetweenBrokers(t *testing.T) {
 	if r := must(t, m, change(id, 0, ReplicaIncoming, brokerD)); !r.Already {
 		t.Fatal("the retry was taken for a new step")
 	}
-	refused(t, m, change(id, 1, ReplicaDrop, brokerA), OutcomeConflict) // what is to come does not count
+	refused(t, m, change(id, 1, ReplicaDrop, brokerA), OutcomeConflict) // incoming replicas do not count
 	noBoot := change(id, 1, ReplicaConfirm, brokerD)
 	noBoot.Boot = 0
 	refused(t, m, noBoot, OutcomeInvalid)
@@ -53,18 +53,18 @@ func TestReplicasMoveBetweenBrokers(t *testing.T) {
 	if !slices.Equal(s.Replicas, []storage.BrokerID{brokerB, brokerC, brokerD}) || s.Incoming() != nil || s.ReplicaVersion != 3 || s.Digest != 30 {
 		t.Fatalf("%+v", s)
 	}
-	// Copies of all of it that come late.
+	// Delayed duplicates.
 	for _, late := range []*UpdateReplicas{change(id, 0, ReplicaIncoming, brokerD), change(id, 1, ReplicaConfirm, brokerD)} {
 		refused(t, m, late, OutcomeConflict)
 	}
 	if r := must(t, m, change(id, 2, ReplicaDrop, brokerA)); !r.Already {
 		t.Fatal("dropped twice")
 	}
-	// A target that was given up is not revived by a late copy of the command that made it one: its files may be gone.
+	// A delayed duplicate must not revive a dropped target, whose files may be deleted.
 	must(t, m, change(id, 3, ReplicaIncoming, brokerA))
 	must(t, m, change(id, 4, ReplicaDrop, brokerA))
 	refused(t, m, change(id, 3, ReplicaIncoming, brokerA), OutcomeConflict)
-	// The brokers of two copies are gone for good; the last one stays, whatever anybody says.
+	// Two brokers are removed. The last replica can never be dropped.
 	for i, b := range []storage.BrokerID{brokerB, brokerC, brokerD} {
 		c := change(id, uint64(5+i), ReplicaDrop, b)
 		refused(t, m, c, OutcomeConflict)
@@ -184,17 +184,17 @@ func TestOnlyOperatorCanSealWithoutLostReplicas(t *testing.T) {
 	refused(t, m, s, OutcomeInvalid) // its reason is the size
 	s.Reason = SealOperator
 	s.Votes, s.Gone = nil, []storage.BrokerID{brokerA, brokerB, brokerC}
-	refused(t, m, s, OutcomeInvalid) // an end that nobody has
+	refused(t, m, s, OutcomeInvalid) // no replica has this end
 	s.Votes, s.Gone = []storage.BrokerID{brokerA}, []storage.BrokerID{brokerA, brokerA}
 	refused(t, m, s, OutcomeInvalid) // one broker is one vote
 	s.Gone = []storage.BrokerID{brokerC}
 	r := must(t, m, s)
-	// What the lost ones alone held may have been read: none of its offsets is given again.
+	// Lost records may have been read, so their offsets are not reused.
 	if end, _, _ := r.Segment.Remaining(); end != 10 || r.Segment.End != 10+1<<40 || r.Segment.LossKnown() {
 		t.Fatalf("%+v", r.Segment)
 	}
 	o = open("orders", 1, 1, 10, 12)
-	refused(t, m, o, OutcomeConflict) // the next segment begins behind them
+	refused(t, m, o, OutcomeConflict) // the next segment starts after the gap
 	o.Base = 10 + 1<<40
 	must(t, m, o)
 }

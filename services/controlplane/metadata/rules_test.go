@@ -24,7 +24,7 @@ func TestReleasedRulesAreUnchanged(t *testing.T) {
 	for i, r := range byLevel {
 		fmt.Fprintf(&b, "level %d\n", i+1)
 		for at, v := 0, reflect.ValueOf(r); at < v.NumField(); at++ {
-			if f := v.Field(at); !f.IsZero() { // one that comes later says nothing for the older levels
+			if f := v.Field(at); !f.IsZero() { // fields added later are zero at older levels
 				fmt.Fprintf(&b, "  %s %v\n", v.Type().Field(at).Name, f)
 			}
 		}
@@ -73,7 +73,7 @@ func TestStoredFeatureLevelSelectsRules(t *testing.T) {
 		}
 	}
 
-	// From the command on that tells the vnode of the new level its rules count, and what was recorded under the old ones stays.
+	// After AdoptLevel the new rules apply, and existing state stays valid.
 	m := New(newest)
 	apply(t, m, initCommand(everything))
 	must(t, m, create("orders", 1))

@@ -8,12 +8,12 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// maxEntry is what the entry of a closed segment may take in the memory of every broker, in bytes: its object, and its place in the list of its range included.
+// maxEntry is the memory budget in bytes for a sealed segment, including its object and list slot.
 const maxEntry = 200
 
 func TestSegmentMetadataStaysSmall(t *testing.T) {
 	const n = 10_000
-	imported(t, 1000) // what is made once is no entry's
+	imported(t, 1000) // exclude one-time allocations
 	measure := func(how string, make func() *Machine) *Machine {
 		before := heap()
 		m := make()

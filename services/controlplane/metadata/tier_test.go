@@ -42,7 +42,7 @@ func TestOneObjectPerSegment(t *testing.T) {
 	m := sealedTopic(t, 1)
 	refused(t, m, mark(segmentOf(m, 0), 1), OutcomeConflict) // no upload was begun
 	must(t, m, raise(0, 0))
-	refused(t, m, raise(0, 0), OutcomeConflict) // the name is the first one's
+	refused(t, m, raise(0, 0), OutcomeConflict) // the name is taken
 	must(t, m, raise(0, 1))
 	s := segmentOf(m, 0)
 	refused(t, m, mark(s, 1), OutcomeConflict) // a deposed uploader
@@ -86,7 +86,7 @@ func TestEvictionRequiresObject(t *testing.T) {
 	for _, b := range segmentOf(m, 0).Replicas {
 		must(t, m, gone(b))
 	}
-	refused(t, m, forget, OutcomeConflict) // the object is all that there is
+	refused(t, m, forget, OutcomeConflict) // the object is the only copy
 	if s := segmentOf(m, 0); len(s.Replicas) != 0 || s.Object == nil {
 		t.Errorf("%+v", s)
 	}
@@ -215,7 +215,7 @@ func TestCorrectTimesChangesOnlySkewedTimestamps(t *testing.T) {
 	ahead := &CorrectTimes{TopicName: "orders", Topic: uid(1), Until: 2000, By: 5000, ExpectVersion: topicOf(t, m, 1).MetaVersion}
 	must(t, m, ahead)
 	times(6000, 7000, 2400)
-	ahead.Until, ahead.By = 1900, 7000 // an earlier jump, told late
+	ahead.Until, ahead.By = 1900, 7000 // an earlier jump, reported late
 	if r := must(t, m, ahead); !r.Already {
 		t.Error("it was corrected twice")
 	}

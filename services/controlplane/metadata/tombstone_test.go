@@ -51,7 +51,7 @@ func TestOldTombstonesAreCompacted(t *testing.T) {
 	}
 	must(t, m, &AdoptLevel{Level: 2})
 
-	// One that was deleted less than a month ago is not buried, however many there are: a copy of its deletion does not hit the next life of its name.
+	// Tombstones younger than a month are never compacted, so a delayed delete cannot hit a new topic of the same name.
 	(whole + 1).die(t, m, day+29*day)
 	again := job(-1).creation()
 	again.UID, again.Nonce = job(-2).uid(), job(-2).id(2)
@@ -91,7 +91,7 @@ func TestOldTombstonesAreCompacted(t *testing.T) {
 		t.Errorf("forgotten again: %+v", r)
 	}
 
-	// A clock that is years ahead buries none of the newest.
+	// The newest are kept even if the clock is years ahead.
 	for i := range job(200) {
 		(whole + 10 + i).die(t, m, 40000*day)
 	}
@@ -100,7 +100,7 @@ func TestOldTombstonesAreCompacted(t *testing.T) {
 	}
 }
 
-// maxBuried is what a topic may take in the memory of every broker for ever after its deletion, in bytes.
+// maxBuried is the memory budget in bytes for a compacted tombstone.
 const maxBuried = 60
 
 func TestCompactedTombstonesAreSmall(t *testing.T) {

@@ -321,7 +321,7 @@ func TestAcceptsAddressesThatDragonboatRejects(t *testing.T) {
 	}
 }
 
-// said is a connection on which all has been said.
+// said is a connection that replays fixed bytes.
 type said struct {
 	net.Conn
 	r io.Reader

@@ -77,7 +77,7 @@ func TestChangesMustLeaveEnoughBrokersForPolicies(t *testing.T) {
 	}
 	want(t, m, rf(1, 3, 10), OutcomeConflict)
 	want(t, m, admit(0x88, 11), OutcomeOK)
-	want(t, m, rf(1, 3, 12), OutcomeConflict) // it was admitted and has not come
+	want(t, m, rf(1, 3, 12), OutcomeConflict) // admitted but not registered
 	others(t, m, 2)
 	want(t, m, rf(1, 7, 13), OutcomeConflict) // a quorum of four
 	want(t, m, rf(1, 3, 14), OutcomeOK)
@@ -86,7 +86,7 @@ func TestChangesMustLeaveEnoughBrokersForPolicies(t *testing.T) {
 	want(t, m, set(broker, 1, BrokerActive, 17), OutcomeOK)
 	want(t, m, set(0xa0, 0, BrokerDecommissioning, 18), OutcomeOK)
 	age := 2 * time.Hour
-	want(t, m, &UpdatePolicy{Nonce: nonce(19), ExpectVersion: 2, Change: Settings{SegmentMaxAge: &age}}, OutcomeOK) // nothing to do with it
+	want(t, m, &UpdatePolicy{Nonce: nonce(19), ExpectVersion: 2, Change: Settings{SegmentMaxAge: &age}}, OutcomeOK) // an unrelated change
 }
 
 func TestDrainAndDecommissionExcludeEachOther(t *testing.T) {
@@ -100,7 +100,7 @@ func TestDrainAndDecommissionExcludeEachOther(t *testing.T) {
 	if r := want(t, m, set(0, BrokerDraining, 1), OutcomeOK); !r.Already {
 		t.Fatal("drained twice")
 	}
-	want(t, m, set(0, BrokerDraining, 2), OutcomeConflict) // somebody else saw an older state
+	want(t, m, set(0, BrokerDraining, 2), OutcomeConflict) // stale version
 	want(t, m, set(1, BrokerDecommissioning, 3), OutcomeConflict)
 	want(t, m, set(1, BrokerActive, 4), OutcomeOK)
 	want(t, m, set(0, BrokerDraining, 1), OutcomeConflict) // the first one comes late
@@ -188,11 +188,11 @@ func TestPolicy(t *testing.T) {
 		p.SegmentMaxAge != time.Minute || p.MinReplicas != 3 {
 		t.Fatalf("%+v", p)
 	}
-	want(t, m, update(1, 1, Settings{ReplicationFactor: ptr(3)}), OutcomeOK) // the first one comes late: known, and not done again
+	want(t, m, update(1, 1, Settings{ReplicationFactor: ptr(3)}), OutcomeOK) // a delayed duplicate
 	if !reflect.DeepEqual(p, m.State().Policy) {
 		t.Fatal("a late copy changed the policy")
 	}
-	// Everything that is wrong, at once.
+	// All errors are reported together.
 	r := want(t, m, update(3, 4, Settings{ReplicationFactor: ptr(8), MinReplicas: ptr(-1), MinDomains: ptr(0), SpreadBy: ptr(strings.Repeat("x", 200)),
 		SegmentMaxBytes: ptr(uint64(1)), SegmentMaxAge: ptr(time.Nanosecond)}), OutcomeInvalid)
 	for _, field := range []string{"replication_factor", "min_replicas", "min_domains", "spread_by", "segment_max_bytes", "segment_max_age"} {
@@ -210,7 +210,7 @@ func TestPolicy(t *testing.T) {
 	for i := range m.State().rules().rememberedChanges + 2 {
 		want(t, m, update(uint64(4+i), byte(100+i), Settings{SegmentMaxAge: ptr(time.Hour)}), OutcomeOK)
 	}
-	want(t, m, update(1, 1, Settings{ReplicationFactor: ptr(3)}), OutcomeConflict) // forgotten, and still not done again
+	want(t, m, update(1, 1, Settings{ReplicationFactor: ptr(3)}), OutcomeConflict) // the nonce was evicted, but the version check holds
 }
 
 // It may not require more brokers than the default policy.

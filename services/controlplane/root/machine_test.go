@@ -301,7 +301,7 @@ func TestReplicasAgree(t *testing.T) {
 		"*root.RetireReplicas 1", "*root.UpdatePolicy 1", "*root.UpdatePolicy 7", "*root.UpdatePolicy 8", "*root.UpdatePolicy 11", "*root.DeletePolicy 1", "*root.PauseTiering 1",
 		"*root.ClaimBucket 1", "*root.ClaimBucket 7", "*root.ClaimBucket 8", "*root.MoveBucket 1", "*root.MoveBucket 7"}
 	missing := func(branch string) bool { return tally[branch] == 0 }
-	for round := 0; round < 15 || round < 200 && slices.ContainsFunc(branches, missing); round++ { // some take luck
+	for round := 0; round < 15 || round < 200 && slices.ContainsFunc(branches, missing); round++ { // some branches are rare
 		rapid.Check(t, func(t *rapid.T) { replicasAgree(t, tally) })
 	}
 	t.Logf("branches: %v", tally)
@@ -320,7 +320,7 @@ func replicasAgree(t *rapid.T, tally map[string]int) {
 		if i == 0 {
 			cmd = founding(3)
 		}
-		if rapid.Bool().Draw(t, "knows") { // of versions that come by luck too few commands succeed
+		if rapid.Bool().Draw(t, "knows") { // random versions rarely match
 			switch c := cmd.(type) {
 			case *MoveBucket:
 				c.ExpectVersion = a.State().TieringVersion
@@ -363,7 +363,7 @@ func replicasAgree(t *rapid.T, tally map[string]int) {
 	}
 }
 
-// neverFalls: a cluster stays what it is; boots, journal groups and the level only rise.
+// neverFalls checks that the cluster ID is fixed and that boots, journal groups and the level never decrease.
 func neverFalls(t *rapid.T, before, after *State) {
 	if before.Bootstrapped() && (after.Cluster != before.Cluster || len(after.Ring.Vnodes) != len(before.Ring.Vnodes) || after.Level < before.Level) {
 		t.Fatalf("the cluster changed from %+v to %+v", before, after)
@@ -396,7 +396,7 @@ func neverFalls(t *rapid.T, before, after *State) {
 	}
 }
 
-// FuzzApply: bytes from outside never panic, and what is not applied changes nothing.
+// FuzzApply checks that arbitrary input never panics and that rejected commands change nothing.
 func FuzzApply(f *testing.F) {
 	for _, c := range append(goldenClusterCommands(), founding(4), register(2, 3, 4), &RefreshBroker{ID: broker, Boot: 1}, &ConfirmVnode{},
 		&SetLevel{Expect: 1, To: 2}) {
@@ -421,7 +421,7 @@ func FuzzApply(f *testing.F) {
 	})
 }
 
-// FuzzRestore: a snapshot from outside never panics; what it restores to can be written and restored again.
+// FuzzRestore checks that arbitrary input never panics and that accepted snapshots round-trip.
 func FuzzRestore(f *testing.F) {
 	m := founded(f)
 	apply(f, m, register(1, 5, 2))

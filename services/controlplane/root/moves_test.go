@@ -14,7 +14,7 @@ func claimOf(epoch uint64) tiering.Claim {
 	return tiering.Claim{Epoch: epoch, Token: [16]byte{byte(epoch), 9}}
 }
 
-// goldenMoveCommands is a log of buckets that move: on, back, and where they may not.
+// goldenMoveCommands covers bucket moves, reversals and rejections.
 func goldenMoveCommands() []Command {
 	move := func(from, to string, version uint64, keep bool) *MoveBucket {
 		return &MoveBucket{From: from, To: to, ExpectVersion: version, KeepClaim: keep}
@@ -32,7 +32,7 @@ func TestBucketMoveCarriesClaimAndIsReversible(t *testing.T) {
 	want(t, m, &ClaimBucket{URL: "a", Next: claimOf(1)}, OutcomeOK)
 	want(t, m, &MoveBucket{From: "a", To: "b"}, OutcomeConflict) // not paused
 	want(t, m, &PauseTiering{Paused: true}, OutcomeOK)
-	want(t, m, &MoveBucket{From: "a", To: "b"}, OutcomeConflict) // somebody paused it since
+	want(t, m, &MoveBucket{From: "a", To: "b"}, OutcomeConflict) // stale version
 	want(t, m, &MoveBucket{From: "a", To: "b", ExpectVersion: 1}, OutcomeOK)
 	if r := want(t, m, &MoveBucket{From: "a", To: "b", ExpectVersion: 1}, OutcomeOK); !r.Already {
 		t.Error("it moved twice")
@@ -48,7 +48,7 @@ func TestBucketMoveCarriesClaimAndIsReversible(t *testing.T) {
 	if st := m.State(); st.Claim("a2") != claimOf(5) || st.Place("a").URL != "a2" {
 		t.Errorf("%+v", st.Buckets)
 	}
-	want(t, m, &MoveBucket{From: "a2", To: "a", ExpectVersion: 4}, OutcomeOK) // home
+	want(t, m, &MoveBucket{From: "a2", To: "a", ExpectVersion: 4}, OutcomeOK) // moves it back
 	if st := m.State(); st.Place("a") != (Place{"a", 1}) || st.Place("c") != st.Place("a") || st.Place("a2") != st.Place("a") {
 		t.Errorf("%+v", st.Buckets)
 	}

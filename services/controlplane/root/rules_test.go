@@ -39,7 +39,7 @@ func TestReleasedRulesAreUnchanged(t *testing.T) {
 	}
 }
 
-// printFields prints what is not zero, so that a field that comes later and says nothing for the older levels changes nothing.
+// printFields prints nonzero fields only, so adding a field does not change older levels.
 func printFields(b *strings.Builder, indent string, v reflect.Value) {
 	for i := range v.NumField() {
 		switch f := v.Field(i); {
@@ -84,7 +84,7 @@ func TestStoredFeatureLevelSelectsRules(t *testing.T) {
 		}
 	}
 
-	// From the command on that raises the cluster, the new ones count, and what was recorded under the old ones stays.
+	// After SetLevel the new rules apply, and existing state stays valid.
 	m := New(newest)
 	apply(t, m, founding(4))
 	for i := range 5 {

@@ -12,21 +12,17 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// The simulation runs Plan, MayRemove and Number, the code that brokers run, on a few groups; group 0 is root. A history goes from rest to
-// rest. Between two rests people order one to three things (join, decommission, replace all, start, break gossip), leaders and processes make
-// their steps in any order, changes of members get lost or come late, and at most one broker fails (it stops, or loses its disk): one whose
-// failure every group would have borne at the last rest. At a rest all steps are made that can be made, and what must hold is looked at: each
-// group has a quorum, no committed command is lost, nobody rests at two voters, each decommission has ended or says what it waits for.
+// The simulation runs the real Plan, MayRemove and Number on a few groups; group 0 is root. A history moves between quiescent states. In between, operators take up to three actions, steps interleave freely, membership changes are lost or delayed, and at most one tolerable broker failure occurs. In each quiescent state, every group must have a quorum and all committed commands, no group may have two voters, and every decommission must be finished or report a blocker.
 
 const simGroups = 3
 
-// simRule is a rule that the code around Plan keeps. Each is turned off to see that the simulation notices.
+// simRule is a rule that the callers of Plan follow. Disabling any must fail the simulation.
 type simRule int
 
 const (
 	allRules    simRule = iota
-	anyAnswers          // whoever answers at a broker's address counts as that broker
-	mayLag              // who answers need not have everything that was committed
+	anyAnswers          // probes do not verify the broker's identity
+	mayLag              // probes do not require being caught up
 	askNobody           // a broker that was taken out while it was away does not ask for its next number
 	appliedOnly         // recover keeps what the survivor had applied, and not its whole log
 )
@@ -35,7 +31,7 @@ func (r simRule) String() string {
 	return [...]string{"all rules", "any answers", "may lag", "ask nobody", "applied only"}[r]
 }
 
-// broken is what must not be: it ends a history.
+// broken is an invariant violation.
 type broken string
 
 type simBroker struct {
@@ -50,7 +46,7 @@ type simBroker struct {
 
 func (b *simBroker) String() string { return fmt.Sprint(uint64(b.id) >> 20) }
 
-// simView is root's list as a broker has seen it, which may be long ago.
+// simView is a broker's possibly stale view of the root state.
 type simView struct {
 	brokers []Broker
 	newest  storage.BrokerID
@@ -122,7 +118,7 @@ func (w *simWorld) runs(g *simGroup, r Replica) bool {
 	return b.up && b.disk && b.numbers[g.i] == r.Number
 }
 
-// asked is what a leader learns of a replica by asking it.
+// asked simulates a probe.
 func (w *simWorld) asked(g *simGroup, r Replica) bool {
 	b := w.broker(r.Broker)
 	answers := w.runs(g, r)
@@ -159,7 +155,7 @@ func (w *simWorld) lead(g *simGroup) *Replica {
 	return g.leader
 }
 
-// commit brings a command to any quorum with the leader in it. Only the leader has applied it yet.
+// commit replicates a command to a quorum that includes the leader. Only the leader applies it.
 func (w *simWorld) commit(g *simGroup) {
 	g.committed++
 	var live []Replica
@@ -181,7 +177,7 @@ func (w *simWorld) sight(g *simGroup) Observation {
 	v := leader.view
 	brokers := slices.Clone(v.brokers)
 	for i, b := range brokers {
-		// What it holds is given to others in time; root keeps it as long as another group does.
+		// Its data moves eventually. It stays in root until it has left all other groups.
 		brokers[i].Free = w.loss == 0 || w.r.IntN(2) == 0
 		if g.i == 0 {
 			brokers[i].Free = MayRemove(b.ID, w.members()[1:])
@@ -277,7 +273,7 @@ func (w *simWorld) members() (out []Members) {
 	return out
 }
 
-// keepRoot has root's leader remove who is to leave. It reads the members of all groups first.
+// keepRoot removes decommissioned brokers after reading all memberships.
 func (w *simWorld) keepRoot() bool {
 	if w.lead(w.groups[0]) == nil || slices.ContainsFunc(w.groups, func(g *simGroup) bool { return w.lead(g) == nil }) {
 		return false
@@ -293,8 +289,7 @@ func (w *simWorld) keepRoot() bool {
 	return false
 }
 
-// keepBroker is what a process does: it learns root's list, starts its next replica where one was taken out, catches up, and ends once it was
-// removed.
+// keepBroker runs one broker step: refresh the root state, replace removed replicas, catch up, and exit if removed.
 func (w *simWorld) keepBroker(b *simBroker) (news bool) {
 	if !b.up || !b.disk {
 		return false
@@ -340,7 +335,7 @@ func (w *simWorld) work() {
 func (w *simWorld) settle() {
 	w.loss = 0
 	for _, g := range w.groups {
-		g.delayed = nil // the log of a group that goes on has an end for each
+		g.delayed = nil // later log entries supersede them
 	}
 	for range 300 {
 		busy := w.keepRoot()
@@ -357,7 +352,7 @@ func (w *simWorld) settle() {
 	panic(broken("it never comes to rest"))
 }
 
-// What people do, and what fails.
+// Operator actions and failures.
 
 func (w *simWorld) join(address int) *simBroker {
 	b := &simBroker{id: storage.BrokerID(len(w.brokers)+1) << 20, address: address, up: true, disk: true}
@@ -457,8 +452,7 @@ func (w *simWorld) recover(id storage.BrokerID) {
 	}
 }
 
-// afterFailure deals with the one failure since the last rest. False: the history ends with the loss of the only voter's disk, as a cluster of
-// one or two brokers has it.
+// afterFailure handles the latest failure. It returns false if the only voter lost its disk, which ends the history.
 func (w *simWorld) afterFailure() bool {
 	f := w.failed
 	if f == nil {
@@ -526,7 +520,7 @@ func (w *simWorld) rest() bool {
 	return true
 }
 
-// check is what must hold for a group at a rest.
+// check verifies a group's invariants in a quiescent state.
 func (w *simWorld) check(g *simGroup) {
 	if w.lead(g) == nil {
 		panic(broken(fmt.Sprintf("group %d has lost its quorum for good: voters %s", g.i, w.names(g.m.Voters))))
@@ -552,7 +546,7 @@ func (w *simWorld) bears(g *simGroup, without storage.BrokerID) bool {
 	return n >= quorum(len(g.m.Voters))
 }
 
-// play plays one history, or the script of one, and returns what must not have been.
+// play runs a random or scripted history and returns any violation.
 func play(seed uint64, off simRule, script func(*simWorld) bool) (w *simWorld, what broken) {
 	w = newSimWorld(seed, off)
 	defer func() {

@@ -20,7 +20,7 @@ import (
 
 var id = storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1}}}
 
-// broker is one with a memory disk. Others read its copies.
+// broker has an in-memory disk and serves its replicas to peers.
 type broker struct {
 	*Copies
 	id    storage.BrokerID
@@ -32,7 +32,7 @@ func (b *broker) ReadRaw(_ context.Context, id storage.SegmentID, pos int64, n i
 	return b.store.ReadRaw(id, pos, n)
 }
 
-// brokers are n that reach each other.
+// brokers returns n connected brokers.
 func brokers(t *testing.T, n int) []*broker {
 	t.Helper()
 	all := make([]*broker, n)
@@ -74,7 +74,7 @@ func (b inBucket) Open(context.Context, *metadata.Segment) (io.ReaderAt, error) 
 	return bytes.NewReader(b.data), b.err
 }
 
-// sealedOn puts the copy of a sealed segment on brokers, and returns its record.
+// sealedOn stores a sealed segment on brokers and returns its metadata.
 func sealedOn(t *testing.T, made segmenttest.Sealed, on ...*broker) *metadata.Segment {
 	t.Helper()
 	seg := &metadata.Segment{ID: id, State: metadata.SegmentSealed, End: made.End, DataBytes: uint64(made.Bytes), Digest: made.Digest, Object: &metadata.Object{Attempt: 1}}
@@ -112,7 +112,7 @@ func rot(t *testing.T, b *broker, at int64) {
 	}
 }
 
-// walk calls fn for the files below a folder.
+// walk calls fn for each file under a directory.
 func walk(fs vfs.FS, dir string, fn func(name string) error) error {
 	entries, err := fs.List(dir)
 	for _, e := range entries {

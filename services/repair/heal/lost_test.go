@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/storage/segment/segmenttest"
 )
 
-// cuts is a sealed segment of which some records hold the files of segments, with where each of its batches begins, and the end.
+// cuts builds a sealed segment whose records embed segment files, and returns its batch positions and end.
 func cuts(t *testing.T, n int) (segmenttest.Sealed, []boundary) {
 	t.Helper()
 	h := segment.Header{ID: id, Topic: "t", CreateTime: 1}
@@ -101,7 +101,7 @@ func TestOnlyCorruptBatchIsLost(t *testing.T) {
 					t.Errorf("batch %d is of kind %s", k, r.Header.Kind)
 				}
 			}
-			for _, k := range rotten.lost { // who begins at its time, or with the first whole batch behind it, begins where it was
+			for _, k := range rotten.lost { // a lookup of its timestamp, or of the next intact batch's, starts at the lost batch
 				first, behind := k, k
 				for slices.Contains(rotten.lost, first-1) {
 					first--
