@@ -34,8 +34,8 @@ func (l *lines) String() string {
 	return l.buf.String()
 }
 
-// foundBeside bootstraps a cluster with a bucket, and returns its status and log.
-func foundBeside(t *testing.T, url string) (cluster, said string) {
+// bootstrapWithBucket bootstraps a cluster with a bucket, and returns its status and log.
+func bootstrapWithBucket(t *testing.T, url string) (cluster, said string) {
 	t.Helper()
 	cfg, log := config(t.TempDir()), &lines{}
 	cfg.Bucket = url
@@ -53,7 +53,7 @@ func foundBeside(t *testing.T, url string) (cluster, said string) {
 
 func TestBootstrapWithMissingOrEmptyBucket(t *testing.T) {
 	for _, folder := range []string{t.TempDir(), filepath.Join(t.TempDir(), "not", "there")} {
-		if _, said := foundBeside(t, "dir:"+folder); !strings.Contains(said, "bootstrapping a cluster") || strings.Contains(said, "level=WARN msg=\"the bucket") {
+		if _, said := bootstrapWithBucket(t, "dir:"+folder); !strings.Contains(said, "bootstrapping a cluster") || strings.Contains(said, "level=WARN msg=\"the bucket") {
 			t.Errorf("%s", said)
 		}
 	}
@@ -87,7 +87,7 @@ func TestBootstrapWithBucketOfLostCluster(t *testing.T) {
 			if err := bucket.Close(); err != nil {
 				t.Fatal(err)
 			}
-			cluster, said := foundBeside(t, url)
+			cluster, said := bootstrapWithBucket(t, url)
 			if want := "malachi restore --from '" + url + "' --cluster " + lost.String(); !strings.Contains(said, want) {
 				t.Errorf("the log lacks %q:\n%s", want, said)
 			}

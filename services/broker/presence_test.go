@@ -25,7 +25,7 @@ func TestBrokersServeDespiteGossipKeyMismatch(t *testing.T) {
 	inv.Covers(t, "INV-M16")
 	files, pool := certificates(t)
 	keys := []string{keyFile(t, 1), keyFile(t, 1), keyFile(t, 1)}
-	brokers, _ := secured(t, files, keys, &logs{})
+	brokers, _ := startSecureCluster(t, files, keys, &logs{})
 	hc := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool}}}
 	var clients []*client.Client
 	for _, b := range brokers {

@@ -16,7 +16,7 @@ import (
 func TestClientsDiscoverBrokersAndPrimaries(t *testing.T) {
 	files, pool := certificates(t)
 	keys := keyFile(t, 7)
-	brokers, _ := secured(t, files, []string{keys, keys, keys}, &logs{})
+	brokers, _ := startSecureCluster(t, files, []string{keys, keys, keys}, &logs{})
 	hc := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool}}}
 	var urls []string
 	var clients []*connect.Client

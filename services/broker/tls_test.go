@@ -119,8 +119,8 @@ func keyFile(t *testing.T, key byte) string {
 	return path
 }
 
-// secured bootstraps three brokers with the given security settings and one key file each.
-func secured(t *testing.T, files transport.Files, keys []string, said *logs) (brokers []*broker.Broker, rpc []string) {
+// startSecureCluster bootstraps three brokers with the given security settings and one key file each.
+func startSecureCluster(t *testing.T, files transport.Files, keys []string, said *logs) (brokers []*broker.Broker, rpc []string) {
 	t.Helper()
 	ports := free(t, 15)
 	rpc = []string{ports[2], ports[7], ports[12]}
@@ -170,7 +170,7 @@ func TestClusterOverTLS(t *testing.T) {
 	files, pool := certificates(t)
 	keys := keyFile(t, 7)
 	said := &logs{}
-	brokers, rpc := secured(t, files, []string{keys, keys, keys}, said)
+	brokers, rpc := startSecureCluster(t, files, []string{keys, keys, keys}, said)
 	hc := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool}}}
 	var servers []string
 	for _, b := range brokers {

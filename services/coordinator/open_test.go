@@ -45,7 +45,7 @@ func TestNextSegmentIsOpenedOnce(t *testing.T) {
 				b.Vote, b.OpenDelay = rangelog.Vote{End: 10, Pos: 1000, Digest: 77}, 100*time.Millisecond
 			}
 		})
-		done := beside(c, seg.ID, replication.ReasonSize)
+		done := sealInBackground(c, seg.ID, replication.ReasonSize)
 		after(50 * time.Millisecond)
 		if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed {
 			t.Fatalf("the pass has not come to the next segment: %+v", s)
@@ -54,7 +54,7 @@ func TestNextSegmentIsOpenedOnce(t *testing.T) {
 		if err != nil || head.ID.Seq != seg.ID.Seq+1 {
 			t.Errorf("the head is %+v, %v", head, err)
 		}
-		ended(t, done)
+		requireSealed(t, done)
 	})
 }
 

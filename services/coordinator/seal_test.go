@@ -27,15 +27,15 @@ func bubble(t *testing.T, f func(t *testing.T)) {
 	synctest.Test(t, f)
 }
 
-// beside runs a seal in the background and returns its result channel.
-func beside(c *Coordinator, id storage.SegmentID, why replication.Reason) <-chan error {
+// sealInBackground runs a seal in the background and returns its result channel.
+func sealInBackground(c *Coordinator, id storage.SegmentID, why replication.Reason) <-chan error {
 	done := make(chan error, 1)
 	go func() { done <- c.sealSegment(c.ctx, id, why) }()
 	return done
 }
 
-// ended fails the test unless the seal succeeded.
-func ended(t *testing.T, done <-chan error) {
+// requireSealed fails the test unless the seal succeeded.
+func requireSealed(t *testing.T, done <-chan error) {
 	t.Helper()
 	synctest.Wait()
 	select {
@@ -117,7 +117,7 @@ func TestDamagedReplicaDoesNotCountTowardQuorum(t *testing.T) {
 				w.Brokers[brokerC].FenceErr = fmt.Errorf("a page is gone: %w", fault)
 				w.Brokers[brokerC].Vote = rangelog.Vote{End: 50, Pos: 5000, Digest: 55} // this vote must be ignored
 			})
-			done := beside(c, seg.ID, replication.ReasonFailed)
+			done := sealInBackground(c, seg.ID, replication.ReasonFailed)
 			after(10 * time.Second)
 			if s := w.Segment(seg.ID); s.State != metadata.SegmentOpen {
 				t.Fatalf("%v: sealed at %d by one vote", fault, s.End)
@@ -127,7 +127,7 @@ func TestDamagedReplicaDoesNotCountTowardQuorum(t *testing.T) {
 			}
 			w.Do(func() { w.Brokers[brokerB].Unreachable = false })
 			after(2 * sealRetryDelay)
-			ended(t, done)
+			requireSealed(t, done)
 			if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed || s.End != 10 || s.Digest != 77 {
 				t.Fatalf("recorded %+v", s)
 			}
@@ -142,7 +142,7 @@ func TestBlockedRangeReportsReasonAndRecovers(t *testing.T) {
 		c := w.coordinator()
 		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
 		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = true, true })
-		done := beside(c, seg.ID, replication.ReasonRestart)
+		done := sealInBackground(c, seg.ID, replication.ReasonRestart)
 		after(time.Minute)
 		by := c.AllBlocked()
 		if len(by) != 1 || by[seg.ID.Range] != "1 of 3 replicas are reachable, 2 are needed" {
@@ -157,7 +157,7 @@ func TestBlockedRangeReportsReasonAndRecovers(t *testing.T) {
 		}
 		w.Do(func() { w.Brokers[brokerC].Unreachable = false })
 		after(2 * sealRetryDelay)
-		ended(t, done)
+		requireSealed(t, done)
 		if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed {
 			t.Fatalf("recorded %+v", s)
 		}
@@ -174,7 +174,7 @@ func TestSealEndsWhenAnotherCoordinatorSealsFirst(t *testing.T) {
 		c := w.coordinator()
 		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
 		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = true, true })
-		done := beside(c, seg.ID, replication.ReasonRestart)
+		done := sealInBackground(c, seg.ID, replication.ReasonRestart)
 		after(time.Minute)
 		w.Do(func() { w.Brokers[brokerA].FenceErr, w.Brokers[brokerC].Unreachable = storage.ErrUnavailable, false })
 		after(2 * sealRetryDelay) // A and C answer, and A does not vote
@@ -190,7 +190,7 @@ func TestSealEndsWhenAnotherCoordinatorSealsFirst(t *testing.T) {
 		w.MustApply(&metadata.SealSegment{TopicName: "t", Topic: seg.ID.Range.Topic, Segment: seg.ID, Nonce: nonce, End: 10, DataBytes: 1000, Digest: 77,
 			Votes: seg.Replicas, Time: 3, Reason: metadata.SealPrimaryRestarted})
 		after(2 * sealRetryDelay)
-		ended(t, done)
+		requireSealed(t, done)
 		if by := c.AllBlocked(); len(by) > 0 {
 			t.Errorf("still blocked: %v", by)
 		}
@@ -231,7 +231,7 @@ func TestSealWaitsBrieflyForWriteQuorum(t *testing.T) {
 			c := w.coordinator()
 			seg := w.AddOpen(w.AddTopic("t"), 3, brokerA, brokerB, brokerC) // acks: all
 			w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = true, true })
-			done := beside(c, seg.ID, replication.ReasonRestart)
+			done := sealInBackground(c, seg.ID, replication.ReasonRestart)
 			after(quorumWait / 2)
 			if w.Segment(seg.ID).State != metadata.SegmentOpen || w.CountFences() > 0 {
 				t.Fatal("it did not wait")
@@ -242,13 +242,13 @@ func TestSealWaitsBrieflyForWriteQuorum(t *testing.T) {
 			if comesBack {
 				w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = false, false })
 				after(3 * sealRetryDelay)
-				ended(t, done)
+				requireSealed(t, done)
 				if w.Brokers[brokerC].Fenced != 1 {
 					t.Error("who came back was not asked")
 				}
 			} else {
 				after(quorumWait)
-				ended(t, done)
+				requireSealed(t, done)
 			}
 			if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed || s.End != 10 || s.Thin == comesBack {
 				t.Fatalf("recorded %+v", s)
@@ -265,13 +265,13 @@ func TestHangingFenceIsNotWaitedFor(t *testing.T) {
 		c := w.coordinator()
 		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
 		w.Do(func() { w.Brokers[brokerA].Hangs = true })
-		done := beside(c, seg.ID, replication.ReasonNoQuorum)
+		done := sealInBackground(c, seg.ID, replication.ReasonNoQuorum)
 		after(stragglerWait / 2)
 		if w.Segment(seg.ID).State != metadata.SegmentOpen {
 			t.Error("the third had no chance")
 		}
 		after(stragglerWait)
-		ended(t, done)
+		requireSealed(t, done)
 		if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed || s.Thin {
 			t.Fatalf("recorded %+v", s)
 		}

@@ -56,31 +56,31 @@ func TestBlockedRangeDoesNotDelayOthers(t *testing.T) {
 	}
 }
 
-// sea is a topic with random seals, splits and slow primaries. It implements Heads and Router.
-type sea struct {
+// chaosTopic is a topic with random seals, splits and slow primaries. It implements Heads and Router.
+type chaosTopic struct {
 	*world
 	at sync.Mutex // guards the rest
 	*rand.Rand
-	log []*drop
+	log []*storedBatch
 }
 
-// while returns up to n milliseconds.
-func (s *sea) while(n int) time.Duration {
+// randomDelay returns up to n milliseconds.
+func (s *chaosTopic) randomDelay(n int) time.Duration {
 	s.at.Lock()
 	defer s.at.Unlock()
 	return time.Duration(s.IntN(n)) * time.Millisecond
 }
 
-// drop is a batch in the log.
-type drop struct {
+// storedBatch is a batch in the log.
+type storedBatch struct {
 	seg     storage.SegmentID
 	names   map[string]string // by key
 	settled bool
 	done    func(wire.Appended, error)
 }
 
-func (s *sea) EnsureHead(ctx context.Context, uid storage.TopicUID, id storage.RangeID) (*metadata.Segment, error) {
-	<-time.After(s.while(50))
+func (s *chaosTopic) EnsureHead(ctx context.Context, uid storage.TopicUID, id storage.RangeID) (*metadata.Segment, error) {
+	<-time.After(s.randomDelay(50))
 	s.at.Lock()
 	defer s.at.Unlock()
 	t, _ := s.CachedTopicByUID(uid)
@@ -94,8 +94,8 @@ func (s *sea) EnsureHead(ctx context.Context, uid storage.TopicUID, id storage.R
 	return s.roll(id), ctx.Err()
 }
 
-func (s *sea) Append(seg *metadata.Segment, b []byte, done func(wire.Appended, error)) error {
-	d := &drop{seg: seg.ID, names: map[string]string{}, done: done}
+func (s *chaosTopic) Append(seg *metadata.Segment, b []byte, done func(wire.Appended, error)) error {
+	d := &storedBatch{seg: seg.ID, names: map[string]string{}, done: done}
 	var records batch.Decoder
 	if _, err := records.Open(b); err != nil {
 		return err
@@ -105,7 +105,7 @@ func (s *sea) Append(seg *metadata.Segment, b []byte, done func(wire.Appended, e
 		d.names[string(r.Key)] = string(r.Value)
 	}
 	if seg.Primary() != self { // forwarding adds a random delay
-		later(s.while(30), func() {
+		later(s.randomDelay(30), func() {
 			if err := s.take(d); err != nil {
 				done(wire.Appended{}, err)
 			}
@@ -116,7 +116,7 @@ func (s *sea) Append(seg *metadata.Segment, b []byte, done func(wire.Appended, e
 }
 
 // take occasionally rejects a batch that it accepts later, as when a drain expires.
-func (s *sea) take(d *drop) error {
+func (s *chaosTopic) take(d *storedBatch) error {
 	s.at.Lock()
 	defer s.at.Unlock()
 	t, _ := s.CachedTopicByUID(topicUID)
@@ -129,7 +129,7 @@ func (s *sea) take(d *drop) error {
 }
 
 // settle commits a batch, and with it what lies before it in its segment.
-func (s *sea) settle(last *drop) {
+func (s *chaosTopic) settle(last *storedBatch) {
 	s.at.Lock()
 	defer s.at.Unlock()
 	if !slices.Contains(s.log, last) {
@@ -146,8 +146,8 @@ func (s *sea) settle(last *drop) {
 	}
 }
 
-// storm seals or splits a random range and rejects its uncommitted batches.
-func (s *sea) storm() {
+// injectFault seals or splits a random range and rejects its uncommitted batches.
+func (s *chaosTopic) injectFault() {
 	s.at.Lock()
 	defer s.at.Unlock()
 	t, _ := s.CachedTopicByUID(topicUID)
@@ -161,7 +161,7 @@ func (s *sea) storm() {
 	} else {
 		s.roll(r.ID)
 	}
-	s.log = slices.DeleteFunc(s.log, func(d *drop) bool {
+	s.log = slices.DeleteFunc(s.log, func(d *storedBatch) bool {
 		if d.seg == old && !d.settled {
 			d.done(wire.Appended{}, storage.ErrFenced)
 			return true
@@ -174,7 +174,7 @@ func TestKeyOrderSurvivesSegmentAndRangeChanges(t *testing.T) {
 	inv.Covers(t, "INV-C5", "INV-P9")
 	for seed := range uint64(400) {
 		synctest.Test(t, func(t *testing.T) {
-			s := &sea{world: newWorld(t, 2), Rand: rand.New(rand.NewPCG(seed, 1))}
+			s := &chaosTopic{world: newWorld(t, 2), Rand: rand.New(rand.NewPCG(seed, 1))}
 			s.roll(s.rangeAt(s.IntN(2)))
 			var batches [][]byte
 			want := map[string][]string{}
@@ -189,7 +189,7 @@ func TestKeyOrderSurvivesSegmentAndRangeChanges(t *testing.T) {
 				batches = append(batches, s.batch(name, keys...))
 			}
 			for range s.IntN(12) {
-				later(s.while(150), s.storm)
+				later(s.randomDelay(150), s.injectFault)
 			}
 			service := New(Deps{Self: self, Topics: s, Heads: s, Router: s})
 			res, err := service.Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Batches: batches})

@@ -661,14 +661,14 @@ func TestUnknownRecordsFailTheCall(t *testing.T) {
 	}
 }
 
-// knows is a router whose primary deduplicates with a producer table.
-type knows struct {
+// dedupRouter is a router whose primary deduplicates with a producer table.
+type dedupRouter struct {
 	table *producers.Table
 	took  []batch.Header
 	later bool // reject through the callback
 }
 
-func (k *knows) Append(_ *metadata.Segment, b []byte, done func(wire.Appended, error)) error {
+func (k *dedupRouter) Append(_ *metadata.Segment, b []byte, done func(wire.Appended, error)) error {
 	h, err := batch.Verify(b)
 	if err != nil {
 		return err
@@ -705,7 +705,7 @@ func TestRetryAppendsOnlyMissingPartOfBatch(t *testing.T) {
 			t.Fatal(err)
 		}
 		eighth := storage.Slice{Prefix: 5, Depth: 3}
-		k := &knows{table: producers.NewTable(), later: later}
+		k := &dedupRouter{table: producers.NewTable(), later: later}
 		k.table.Record(storage.RangeID{}, &batch.Header{Kind: batch.KindData, Producer: storage.ProducerID{1}, Sequence: 7, Slice: eighth, Records: 1})
 		s := New(Deps{Self: self, Topics: w, Heads: w, Router: k})
 		for _, known := range []bool{false, true} {

@@ -472,11 +472,11 @@ func TestQuorumCheckFailsWithoutFollowersOrAfterFence(t *testing.T) {
 	if err := p.Contact(t.Context(), id); !errors.Is(err, storage.ErrUnavailable) {
 		t.Fatalf("a primary whose followers are fenced knows the tail: %v", err)
 	}
-	c.asksForAPass(seg)
+	c.expectSealRequest(seg)
 }
 
-// asksForAPass checks that an append that cannot commit makes the primary request a seal.
-func (c *cluster) asksForAPass(seg *metadata.Segment) {
+// expectSealRequest checks that an append that cannot commit makes the primary request a seal.
+func (c *cluster) expectSealRequest(seg *metadata.Segment) {
 	c.t.Helper()
 	waits := c.send(c.brokers[0], seg, "never")
 	c.until("a pass is asked for", func() bool {

@@ -15,8 +15,8 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// stuckAndWell are the open segments of two ranges with one primary. One has no quorum until the gate of broker 2 is unlocked.
-func stuckAndWell(t *testing.T) (c *cluster, stuck, well *metadata.Segment) {
+// openStuckAndHealthy are the open segments of two ranges with one primary. One has no quorum until the gate of broker 2 is unlocked.
+func openStuckAndHealthy(t *testing.T) (c *cluster, stuck, well *metadata.Segment) {
 	h, c := newHistory(t, 3, Config{ProduceDeadline: 10 * time.Second})
 	h.must(&metadata.ReplaceRanges{TopicName: "t", Topic: id.Range.Topic, Ranges: []storage.RangeID{id.Range}})
 	halves := h.topic().Owners()
@@ -28,7 +28,7 @@ func stuckAndWell(t *testing.T) (c *cluster, stuck, well *metadata.Segment) {
 
 func TestStuckSegmentDoesNotBlockForwarding(t *testing.T) {
 	inv.Covers(t, "INV-O7")
-	c, stuck, well := stuckAndWell(t)
+	c, stuck, well := openStuckAndHealthy(t)
 	var first <-chan outcome
 	for n := range 3 * router.MaxForwardsInFlight {
 		out := (&stream{storage.ProducerID{9, byte(n)}, []string{"k"}}).send(c, 3, stuck, 1)
@@ -55,7 +55,7 @@ func TestStuckSegmentDoesNotBlockForwarding(t *testing.T) {
 }
 
 func TestForwardReturnsPartialResultsAtDeadline(t *testing.T) {
-	c, stuck, well := stuckAndWell(t)
+	c, stuck, well := openStuckAndHealthy(t)
 	req := &intrav1.ForwardRequest{From: 3, Boot: 1}
 	for _, seg := range []*metadata.Segment{stuck, well} {
 		var b batch.Builder

@@ -15,8 +15,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// far is the primary of a segment on another broker.
-type far struct {
+// remotePrimary is the primary of a segment on another broker.
+type remotePrimary struct {
 	mu    sync.Mutex
 	end   storage.End
 	err   error
@@ -24,7 +24,7 @@ type far struct {
 	grown chan struct{}
 }
 
-func (f *far) ask(ctx context.Context, _ *metadata.Segment, beyond storage.End, wait time.Duration) (storage.End, error) {
+func (f *remotePrimary) ask(ctx context.Context, _ *metadata.Segment, beyond storage.End, wait time.Duration) (storage.End, error) {
 	over := time.After(wait)
 	f.mu.Lock()
 	f.asked++
@@ -46,7 +46,7 @@ func (f *far) ask(ctx context.Context, _ *metadata.Segment, beyond storage.End, 
 	}
 }
 
-func (f *far) set(end storage.End, err error) {
+func (f *remotePrimary) set(end storage.End, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.end, f.err = end, err
@@ -58,7 +58,7 @@ func TestReadersShareOneTailRequest(t *testing.T) {
 	inv.Covers(t, "INV-O7", "INV-C10")
 	synctest.Test(t, func(t *testing.T) {
 		const readers = 100
-		f := &far{end: 7, grown: make(chan struct{})}
+		f := &remotePrimary{end: 7, grown: make(chan struct{})}
 		w := tasks.NewGroup()
 		s := &tails{poll: f.ask, start: w.Start, bySegment: map[storage.SegmentID]*tail{}}
 		seg := &metadata.Segment{ID: id}

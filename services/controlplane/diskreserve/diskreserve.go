@@ -44,17 +44,17 @@ type Reserve struct {
 }
 
 // Open protects dragonboat's writes under path until Close, reusing any existing reserve file. On a full disk it releases some space immediately, because startup writes are not retried.
-func Open(path string, folder vfs.FS, log *slog.Logger) (*Reserve, error) {
+func Open(path string, dir vfs.FS, log *slog.Logger) (*Reserve, error) {
 	path, err := filepath.Abs(path)
 	if err != nil {
 		return nil, fmt.Errorf("stat the reserve file: %w", err)
 	}
-	r := &Reserve{path: path, spare: datadir.Spare{FS: folder, Name: "SPARE", Bytes: Bytes}, log: log, stuck: make(chan struct{})}
+	r := &Reserve{path: path, spare: datadir.Spare{FS: dir, Name: "SPARE", Bytes: Bytes}, log: log, stuck: make(chan struct{})}
 	if r.left, err = r.spare.Remaining(); err != nil {
 		return nil, err
 	}
 	r.short = r.left > 0 && r.left < Bytes
-	if free, _, err := folder.Space("."); err == nil && free < releaseBytes && r.left > 0 {
+	if free, _, err := dir.Space("."); err == nil && free < releaseBytes && r.left > 0 {
 		r.release()
 	}
 	install()

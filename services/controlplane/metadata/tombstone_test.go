@@ -100,8 +100,8 @@ func TestOldTombstonesAreCompacted(t *testing.T) {
 	}
 }
 
-// maxBuried is the memory budget in bytes for a compacted tombstone.
-const maxBuried = 60
+// maxCompactedBytes is the memory budget in bytes for a compacted tombstone.
+const maxCompactedBytes = 60
 
 func TestCompactedTombstonesAreSmall(t *testing.T) {
 	const n = 50_000
@@ -115,7 +115,7 @@ func TestCompactedTombstonesAreSmall(t *testing.T) {
 	per := float64(heap()-before) / n
 	v := m.View()
 	t.Logf("%.0f bytes a topic, %d of %d are buried", per, v.st.compacted.Len(), n)
-	if per > maxBuried || v.st.tombs.Len() > 1001 {
+	if per > maxCompactedBytes || v.st.tombs.Len() > 1001 {
 		t.Errorf("a deleted topic takes %.0f bytes, %d tombstones are whole", per, v.st.tombs.Len())
 	}
 	image := snapshot(t, m)

@@ -174,13 +174,13 @@ func TestInteroperatesWithDragonboatTransport(t *testing.T) {
 	}
 }
 
-// short is a listener that is out of descriptors a few times.
-type short struct {
+// exhaustedListener is a listener that is out of descriptors a few times.
+type exhaustedListener struct {
 	net.Listener
 	times int
 }
 
-func (s *short) Accept() (net.Conn, error) {
+func (s *exhaustedListener) Accept() (net.Conn, error) {
 	if s.times > 0 {
 		s.times--
 		return nil, &net.OpError{Op: "accept", Err: syscall.EMFILE}
@@ -192,7 +192,7 @@ func TestAcceptResumesAfterDescriptorExhaustion(t *testing.T) {
 	inv.Covers(t, "INV-R15")
 	p := listen(t, nil)
 	address := p.address()
-	p.listeners[0] = &short{p.listeners[0], 3}
+	p.listeners[0] = &exhaustedListener{p.listeners[0], 3}
 	tr, messages, _ := serve(t, p)
 	c, err := tr.GetConnection(t.Context(), address)
 	if err != nil {
@@ -321,14 +321,14 @@ func TestAcceptsAddressesThatDragonboatRejects(t *testing.T) {
 	}
 }
 
-// said is a connection that replays fixed bytes.
-type said struct {
+// replayConn is a connection that replays fixed bytes.
+type replayConn struct {
 	net.Conn
 	r io.Reader
 }
 
-func (s said) Read(b []byte) (int, error)      { return s.r.Read(b) }
-func (s said) SetReadDeadline(time.Time) error { return nil }
+func (s replayConn) Read(b []byte) (int, error)      { return s.r.Read(b) }
+func (s replayConn) SetReadDeadline(time.Time) error { return nil }
 
 func FuzzFrame(f *testing.F) {
 	frame := append(make([]byte, headerSize), "payload"...)
@@ -337,7 +337,7 @@ func FuzzFrame(f *testing.F) {
 	f.Add([]byte{0, 0})
 	f.Add(frame[:headerSize])
 	f.Fuzz(func(t *testing.T, b []byte) {
-		kind, payload, err := readFrame(said{r: bytes.NewReader(b)}, nil, true, 0)
+		kind, payload, err := readFrame(replayConn{r: bytes.NewReader(b)}, nil, true, 0)
 		if err != nil || kind == 0 {
 			return
 		}
@@ -355,7 +355,7 @@ func TestMalformedFramesAreRejectedBeforeAllocation(t *testing.T) {
 	for i := range frame {
 		bad := bytes.Clone(frame)
 		bad[i] ^= 1
-		if _, _, err := readFrame(said{r: bytes.NewReader(bad)}, nil, true, 0); err == nil {
+		if _, _, err := readFrame(replayConn{r: bytes.NewReader(bad)}, nil, true, 0); err == nil {
 			t.Errorf("byte %d flipped, and nobody sees it", i)
 		}
 	}

@@ -9,8 +9,8 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// spell is a time with the same traffic each second, for the lower and the upper half.
-type spell struct {
+// phase is a time with the same traffic each second, for the lower and the upper half.
+type phase struct {
 	seconds    int
 	low, upper uint64 // MB/s
 }
@@ -20,22 +20,22 @@ func TestSplitDecisionsFollowTrafficHistory(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		rate tiering.Limit[uint64]
-		of   []spell
+		of   []phase
 		want int
 	}{
-		{"a minute above the rate", tiering.Max[uint64](30), []spell{{60, 20, 20}}, 1},
-		{"each minute above it", tiering.Max[uint64](30), []spell{{185, 20, 20}}, 3},
-		{"as much as it may have", tiering.Max[uint64](40), []spell{{600, 20, 20}}, 0},
-		{"a burst", tiering.Max[uint64](30), []spell{{50, 200, 200}, {600, 10, 10}}, 0},
-		{"bursts with pauses", tiering.Max[uint64](30), []spell{{50, 200, 200}, {15, 0, 0}, {50, 200, 200}, {15, 0, 0}}, 0},
-		{"a second without any", tiering.Max[uint64](30), []spell{{25, 20, 20}, {1, 0, 0}, {35, 20, 20}}, 1},
-		{"one key", tiering.Max[uint64](30), []spell{{600, 0, 100}}, 0},
-		{"one key has most", tiering.Max[uint64](30), []spell{{600, 81, 19}}, 0},
-		{"one half has most", tiering.Max[uint64](30), []spell{{60, 80, 20}}, 1},
-		{"the halves take turns", tiering.Max[uint64](30), []spell{{30, 0, 40}, {30, 40, 0}}, 1},
-		{"none is busy enough", tiering.Limit[uint64]{}, []spell{{600, 1000, 1000}}, 0},
-		{"each is busy enough", tiering.Max[uint64](0), []spell{{60, 1, 1}}, 1},
-		{"nothing comes", tiering.Max[uint64](0), []spell{{600, 0, 0}}, 0},
+		{"a minute above the rate", tiering.Max[uint64](30), []phase{{60, 20, 20}}, 1},
+		{"each minute above it", tiering.Max[uint64](30), []phase{{185, 20, 20}}, 3},
+		{"as much as it may have", tiering.Max[uint64](40), []phase{{600, 20, 20}}, 0},
+		{"a burst", tiering.Max[uint64](30), []phase{{50, 200, 200}, {600, 10, 10}}, 0},
+		{"bursts with pauses", tiering.Max[uint64](30), []phase{{50, 200, 200}, {15, 0, 0}, {50, 200, 200}, {15, 0, 0}}, 0},
+		{"a second without any", tiering.Max[uint64](30), []phase{{25, 20, 20}, {1, 0, 0}, {35, 20, 20}}, 1},
+		{"one key", tiering.Max[uint64](30), []phase{{600, 0, 100}}, 0},
+		{"one key has most", tiering.Max[uint64](30), []phase{{600, 81, 19}}, 0},
+		{"one half has most", tiering.Max[uint64](30), []phase{{60, 80, 20}}, 1},
+		{"the halves take turns", tiering.Max[uint64](30), []phase{{30, 0, 40}, {30, 40, 0}}, 1},
+		{"none is busy enough", tiering.Limit[uint64]{}, []phase{{600, 1000, 1000}}, 0},
+		{"each is busy enough", tiering.Max[uint64](0), []phase{{60, 1, 1}}, 1},
+		{"nothing comes", tiering.Max[uint64](0), []phase{{600, 0, 0}}, 0},
 	} {
 		for name, rates := range map[string]Rates{"bytes": {Bytes: c.rate}, "records": {Records: c.rate}} {
 			splits := 0

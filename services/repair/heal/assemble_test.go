@@ -16,12 +16,12 @@ import (
 
 func TestReplicasWithDisjointDamageHealEachOther(t *testing.T) {
 	inv.Covers(t, "INV-R4", "INV-R5")
-	made, at := cuts(t, 32)
+	made, at := buildNestedSegment(t, 32)
 	all := brokers(t, 3)
 	seg := sealedOn(t, made, all...)
 	for i, b := range all {
-		rot(t, b, at[8*(i+1)].pos+8)
-		rot(t, b, at[8*(i+1)+1].pos+batch.HeaderSize) // and in the payload of the next one
+		corruptByte(t, b, at[8*(i+1)].pos+8)
+		corruptByte(t, b, at[8*(i+1)+1].pos+batch.HeaderSize) // and in the payload of the next one
 		if b.CheckCopy(seg, nil) == nil {
 			t.Fatal("the fault did not happen")
 		}

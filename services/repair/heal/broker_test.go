@@ -92,8 +92,8 @@ func sealedOn(t *testing.T, made segmenttest.Sealed, on ...*broker) *metadata.Se
 	return seg
 }
 
-// rot changes a byte of a broker's segment file.
-func rot(t *testing.T, b *broker, at int64) {
+// corruptByte changes a byte of a broker's segment file.
+func corruptByte(t *testing.T, b *broker, at int64) {
 	t.Helper()
 	var f vfs.File
 	err := walk(b.fs, "segments", func(name string) (err error) {

@@ -13,8 +13,8 @@ import (
 	"github.com/malachilog/malachi/storage/segment/segmenttest"
 )
 
-// cuts builds a sealed segment whose records embed segment files, and returns its batch positions and end.
-func cuts(t *testing.T, n int) (segmenttest.Sealed, []boundary) {
+// buildNestedSegment builds a sealed segment whose records embed segment files, and returns its batch positions and end.
+func buildNestedSegment(t *testing.T, n int) (segmenttest.Sealed, []boundary) {
 	t.Helper()
 	h := segment.Header{ID: id, Topic: "t", CreateTime: 1}
 	file, err := h.Encode()
@@ -54,7 +54,7 @@ func cuts(t *testing.T, n int) (segmenttest.Sealed, []boundary) {
 // Its placeholder batch is identical on every broker.
 func TestOnlyCorruptBatchIsLost(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-R13")
-	made, at := cuts(t, 12)
+	made, at := buildNestedSegment(t, 12)
 	for name, rotten := range map[string]struct {
 		header, payload []int // numbers of batches
 		lost            []int
@@ -127,7 +127,7 @@ func TestOnlyCorruptBatchIsLost(t *testing.T) {
 
 func TestUnreachableBrokerIsReportedInsteadOfLoss(t *testing.T) {
 	inv.Covers(t, "INV-R5")
-	made, at := cuts(t, 5)
+	made, at := buildNestedSegment(t, 5)
 	b := brokers(t, 1)[0]
 	made.File[at[2].pos+200] ^= 1
 	b.deps.Objects = inBucket{data: made.File}

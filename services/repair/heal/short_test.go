@@ -10,7 +10,7 @@ import (
 
 func TestTruncatedFooterIsRepairedLocally(t *testing.T) {
 	inv.Covers(t, "INV-R3", "INV-R4")
-	made, at := cuts(t, 12)
+	made, at := buildNestedSegment(t, 12)
 	footer := int64(len(made.File)) - made.Bytes
 	for _, cut := range []int64{1, 10, footer - 1, footer} {
 		c := brokers(t, 1)
@@ -28,7 +28,7 @@ func TestTruncatedFooterIsRepairedLocally(t *testing.T) {
 
 		c = brokers(t, 3)
 		seg = sealedOn(t, made, c...)
-		rot(t, c[0], at[5].pos-1)
+		corruptByte(t, c[0], at[5].pos-1)
 		shorten(t, c[1], cut)
 		shorten(t, c[2], footer+at[12].pos-at[8].pos) // records, too
 		for _, b := range c {
@@ -44,7 +44,7 @@ func TestTruncatedFooterIsRepairedLocally(t *testing.T) {
 
 func TestOnlyTruncatedRecordsAreLost(t *testing.T) {
 	inv.Covers(t, "INV-R5")
-	made, at := cuts(t, 12)
+	made, at := buildNestedSegment(t, 12)
 	c := brokers(t, 1)
 	b := c[0]
 	seg := sealedOn(t, made, b)
