@@ -207,7 +207,7 @@ func TestBootstrapWaitsForEveryListedBroker(t *testing.T) {
 	a := newPeer(t, 1, Config{RPC: list[0], List: list}, &memMarker{next: 1})
 	b := newPeer(t, 2, Config{RPC: list[1], List: list}, &memMarker{next: 2})
 	for _, end := range []<-chan settled{a.settle(ctx), b.settle(ctx)} {
-		if got := <-end; !errors.Is(got.err, context.DeadlineExceeded) || !strings.Contains(got.err.Error(), "no response from "+list[2]+", so it is not known") {
+		if got := <-end; !errors.Is(got.err, context.DeadlineExceeded) || !strings.Contains(got.err.Error(), "no response from "+list[2]+", so it is unknown") {
 			t.Fatalf("without the third: %+v", got)
 		}
 	}
