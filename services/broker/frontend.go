@@ -71,7 +71,7 @@ func (b *Broker) startFrontend() {
 		Handler:     b.cfg.allowedHosts(b.cfg.Ops).Restrict(b.ops.Handler()),
 		ReadTimeout: 10 * time.Second,
 		IdleTimeout: 2 * time.Minute,
-		ConnState:   b.net.opsIdle.track,
+		ConnState:   b.net.opsIdle.Track,
 		ErrorLog:    quietLog(b.log),
 	}
 	for _, s := range []struct {

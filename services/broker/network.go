@@ -14,6 +14,7 @@ import (
 
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/services/bootstrap"
+	"github.com/malachilog/malachi/services/broker/connlimit"
 	"github.com/malachilog/malachi/services/coordinator"
 	"github.com/malachilog/malachi/services/repair"
 	"github.com/malachilog/malachi/services/replica"
@@ -26,7 +27,7 @@ var ErrPortInUse = errors.New("port in use")
 
 // network holds a broker's listeners and peer connections.
 type network struct {
-	opsIdle idleConnections
+	opsIdle connlimit.IdleConns
 
 	cfg    Config
 	source *transport.Source // nil without TLS
@@ -68,8 +69,8 @@ func (n *network) open(deps transport.Deps) (err error) {
 			return err
 		}
 	}
-	n.api = &limitedListener{Listener: n.api, limit: maxConnections(), log: deps.Logger}
-	n.ops = &limitedListener{Listener: n.ops, limit: maxConnections() / 8, idle: &n.opsIdle, log: deps.Logger}
+	n.api = &connlimit.Listener{Listener: n.api, Limit: connlimit.MaxClients(), Log: deps.Logger}
+	n.ops = &connlimit.Listener{Listener: n.ops, Limit: connlimit.MaxClients() / 8, Idle: &n.opsIdle, Log: deps.Logger}
 	for _, l := range []struct {
 		to         *string
 		name, addr string

@@ -1,4 +1,4 @@
-package broker
+package connlimit
 
 import (
 	"io"
@@ -18,7 +18,7 @@ func TestConnectionsAreBounded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	l := &limitedListener{Listener: raw, limit: 2, log: slog.New(slog.DiscardHandler)}
+	l := &Listener{Listener: raw, Limit: 2, Log: slog.New(slog.DiscardHandler)}
 	defer func() { _ = l.Close() }()
 	taken := make(chan net.Conn)
 	go func() {
@@ -65,13 +65,13 @@ func TestConnectionsAreBounded(t *testing.T) {
 }
 
 func TestIdleConnectionsMakeRoomForProbes(t *testing.T) {
-	var idle idleConnections
+	var idle IdleConns
 	idled := make(chan struct{}, 1)
 	server := httptest.NewUnstartedServer(http.NotFoundHandler())
-	listener := &limitedListener{Listener: server.Listener, limit: 2, idle: &idle, log: slog.New(slog.DiscardHandler)}
+	listener := &Listener{Listener: server.Listener, Limit: 2, Idle: &idle, Log: slog.New(slog.DiscardHandler)}
 	server.Listener = listener
 	server.Config.ConnState = func(c net.Conn, state http.ConnState) {
-		if idle.track(c, state); state == http.StateIdle {
+		if idle.Track(c, state); state == http.StateIdle {
 			idled <- struct{}{}
 		}
 	}

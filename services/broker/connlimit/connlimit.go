@@ -1,4 +1,5 @@
-package broker
+// Package connlimit limits the connections of a listener, so that clients cannot exhaust the file descriptors.
+package connlimit
 
 import (
 	"log/slog"
@@ -11,48 +12,48 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// maxConnections returns the client connection limit: half of the file descriptor limit. The rest is for files and peers.
-func maxConnections() int64 { return int64(vfs.Descriptors() / 2) }
+// MaxClients returns the client connection limit: half of the file descriptor limit. The rest is for files and peers.
+func MaxClients() int64 { return int64(vfs.Descriptors() / 2) }
 
-// limitedListener closes connections above its limit immediately, so that clients try another broker instead of waiting.
-type limitedListener struct {
+// Listener closes connections above its limit immediately, so that clients try another broker instead of waiting.
+type Listener struct {
 	net.Listener
-	limit int64
-	idle  *idleConnections // if not nil, one of these is closed to make room
-	log   *slog.Logger
+	Limit int64
+	Idle  *IdleConns // if not nil, one of these is closed to make room
+	Log   *slog.Logger
 
 	open     atomic.Int64
 	warnedAt atomic.Int64 // time of the last warning, in Unix nanoseconds
 }
 
 // Accept implements net.Listener.
-func (l *limitedListener) Accept() (net.Conn, error) {
+func (l *Listener) Accept() (net.Conn, error) {
 	for {
 		c, err := l.Listener.Accept()
 		if err != nil {
 			return nil, err
 		}
-		if l.open.Add(1) <= l.limit || l.idle != nil && l.idle.closeOldest() {
-			return &limitedConn{Conn: c, of: l}, nil
+		if l.open.Add(1) <= l.Limit || l.Idle != nil && l.Idle.closeOldest() {
+			return &limitedConn{Conn: c, listener: l}, nil
 		}
 		l.open.Add(-1)
 		_ = c.Close() // nothing was sent
 		if now := time.Now().UnixNano(); now-l.warnedAt.Load() > int64(time.Minute) {
 			l.warnedAt.Store(now)
-			l.log.Warn("too many connections; new ones are closed: raise the limit of open files, see `malachi doctor limits`", "connections", l.limit)
+			l.Log.Warn("too many connections; new ones are closed: raise the limit of open files, see `malachi doctor limits`", "connections", l.Limit)
 		}
 	}
 }
 
-// idleConnections are the connections of a server that have no request in
+// IdleConns are the connections of a server that have no request in
 // progress. They must not keep a liveness probe out.
-type idleConnections struct {
+type IdleConns struct {
 	mu    sync.Mutex
 	since map[net.Conn]time.Time
 }
 
-// track is an http.Server.ConnState hook.
-func (i *idleConnections) track(c net.Conn, state http.ConnState) {
+// Track is an http.Server.ConnState hook.
+func (i *IdleConns) Track(c net.Conn, state http.ConnState) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	if state != http.StateNew && state != http.StateIdle {
@@ -66,7 +67,7 @@ func (i *idleConnections) track(c net.Conn, state http.ConnState) {
 }
 
 // closeOldest closes the connection that has been idle longest, if there is one.
-func (i *idleConnections) closeOldest() bool {
+func (i *IdleConns) closeOldest() bool {
 	i.mu.Lock()
 	var oldest net.Conn
 	for c, since := range i.since {
@@ -85,8 +86,8 @@ func (i *idleConnections) closeOldest() bool {
 
 type limitedConn struct {
 	net.Conn
-	of   *limitedListener
-	once sync.Once
+	listener *Listener
+	once     sync.Once
 }
 
 // CloseWrite shuts down the sending side.
@@ -99,6 +100,6 @@ func (c *limitedConn) CloseWrite() error {
 
 // Close implements net.Conn.
 func (c *limitedConn) Close() error {
-	c.once.Do(func() { c.of.open.Add(-1) })
+	c.once.Do(func() { c.listener.open.Add(-1) })
 	return c.Conn.Close()
 }
