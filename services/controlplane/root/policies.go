@@ -227,7 +227,7 @@ func (s *State) withPolicies(all []NamedPolicy, version uint64) *State {
 
 // withInitialPolicy returns the state with the default policy for a cluster of n initial brokers.
 func (s *State) withInitialPolicy(n int) *State {
-	rf := min(s.rules().maxInitialFactor, max(1, n))
+	rf := min(s.rules().foundingFactor, max(1, n))
 	return s.withPolicies([]NamedPolicy{{Name: DefaultPolicy, Settings: Settings{ReplicationFactor: &rf}, Policy: Policy{Version: 1}}}, 1)
 }
 

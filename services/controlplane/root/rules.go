@@ -25,8 +25,8 @@ type rules struct {
 	maxSegmentMaxAge     time.Duration
 	maxRanges            int // 0 disables automatic splits
 
-	maxInitialFactor int    // highest default replication factor of a new cluster
-	builtIn          Policy // what "default" inherits
+	foundingFactor int    // highest default replication factor of a new cluster
+	builtIn        Policy // what "default" inherits
 }
 
 // byLevel holds the rules of each feature level. Released levels must never change. The package's constants match the newest level.
@@ -39,7 +39,7 @@ func levelOne() rules {
 		maxMoveURL:  metadata.MaxBucketURL,
 		maxPolicies: MaxPolicies, rememberedChanges: 16, maxReplicationFactor: MaxReplicationFactor,
 		minSegmentMaxBytes: 64 << 10, maxSegmentMaxBytes: 1 << 40, minSegmentMaxAge: time.Second, maxSegmentMaxAge: 366 * 24 * time.Hour,
-		maxInitialFactor: 3,
+		foundingFactor: 3,
 		builtIn: Policy{ReplicationFactor: 3, Acks: AcksQuorum, SpreadBy: "zone", MinDomains: 1, Placement: PlacementSoft,
 			SegmentMaxBytes: DefaultSegmentMaxBytes, SegmentMaxAge: DefaultSegmentMaxAge, Tiering: true},
 	}

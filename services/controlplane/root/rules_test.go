@@ -59,7 +59,7 @@ func TestStoredFeatureLevelSelectsRules(t *testing.T) {
 	t.Cleanup(func() { byLevel = released })
 	other := released[len(released)-1]
 	other.maxVnodes, other.maxBrokers, other.maxAddresses, other.maxAttributes, other.maxPolicies, other.rememberedChanges = 2, 3, 0, 0, 2, 1
-	other.maxGeneration, other.maxBuckets, other.maxInitialFactor, other.maxURL = 0, 0, 1, 1
+	other.maxGeneration, other.maxBuckets, other.foundingFactor, other.maxURL = 0, 0, 1, 1
 	other.builtIn.SegmentMaxBytes, other.builtIn.Acks = 1<<20, AcksAll
 	newest := storage.Level(len(released) + 1)
 
