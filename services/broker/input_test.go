@@ -30,7 +30,7 @@ func TestRejectionsNameLimitAndRecord(t *testing.T) {
 		`{"key":{"text":"` + x(1<<16+1) + `"}}`:             {"limit:key_bytes", "actual_bytes:65537", "record_index:1"},
 		`{"headers":[{"key":"` + x(257) + `"}]}`:            {"limit:header_key_bytes", "record_index:1"},
 		`{"headers":[{}` + strings.Repeat(",{}", 64) + `]}`: {"limit:headers", "actual_headers:65", "record_index:1"},
-		`{"value":{"json":1766645407000000001}}`:            {"record 1: ", "beyond", "record_index:1"},
+		`{"value":{"json":1766645407000000001}}`:            {"record 1: ", "outside", "record_index:1"},
 		`{"value":{"json":0.12345678901234567891}}`:         {"record 1: ", "more digits"},
 		`{"value":{"text":"` + x(10<<20) + `"}}`:            {"limit:request_bytes", "8388608"},
 		"{\"value\":{\"text\":\"M\xfcller\"}}":              {"invalid_argument", "iconv"},
