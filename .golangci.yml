@@ -1,6 +1,12 @@
 version: "2"
 run:
-  timeout: 10m
+  timeout: 30m
+formatters:
+  enable: [gofmt, golines]
+  settings:
+    golines:
+      max-len: 120
+      reformat-tags: false
 linters:
   default: none
   enable:
@@ -30,7 +36,7 @@ linters:
           msg: wait for the thing itself
     errcheck:
       exclude-functions:
-        # Writing to the terminal: there is nobody to tell.
+        # A failed write to the terminal cannot be reported.
         - fmt.Fprint
         - fmt.Fprintf
         - fmt.Fprintln

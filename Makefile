@@ -2,7 +2,9 @@
 SHELL := /bin/bash -o pipefail
 .DEFAULT_GOAL := help
 export GOTOOLCHAIN := go1.27.3
-export GOFLAGS := -buildvcs=false
+# Builds, tests and tools use the settings of a release, so each dependency is compiled only once.
+export GOFLAGS := -buildvcs=false -trimpath
+export CGO_ENABLED := 0
 
 VERSION := $(shell git describe --tags --always --dirty 2>/dev/null || echo devel)
 LINT_VERSION := v2.15.0
@@ -61,9 +63,13 @@ terraform-provider: ## build the Terraform provider into bin/plugins, for terraf
 	  -o "bin/plugins/registry.terraform.io/malachilog/malachi/$(PROVIDER_VERSION)/$$(go env GOOS)_$$(go env GOARCH)/terraform-provider-malachi_v$(PROVIDER_VERSION)" \
 	  ./terraform/provider/cmd/terraform-provider-malachi
 
+# Most tests wait for elections and timeouts, so more run at once than there are cores.
+GO_TEST := go test -vet=off -p 4 -parallel 4 -timeout 20m
+GO_TEST_RACE := CGO_ENABLED=1 $(GO_TEST) -race -p 2 -exec 'env CGO_ENABLED=0 GORACE=atexit_sleep_ms=0'
+
 .PHONY: test
 test: $(if $(ALL),.tools/versitygw) ## run the tests; ALL=1 adds the long ones and those with an S3 server, RACE=1 the race detector
-	go test $(if $(ALL),,-short) $(if $(RACE),-race) -timeout 20m $(PKGS)
+	$(if $(RACE),$(GO_TEST_RACE),$(GO_TEST)) $(if $(ALL),,-short) $(PKGS)
 
 # Packages whose tests start brokers, or wait for elections and timeouts.
 WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|floor|records)|e2e/(clients|drill|kill|linear|ops|upgrade)|services/(broker|controlplane|founding|membership|rpc|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
@@ -73,11 +79,20 @@ check: ## vet, and the tests that take seconds; what has not changed since is no
 	go vet ./...
 	go test -short $$(go list ./... | grep -vE 'malachi/($(WAITING))')
 
+.PHONY: precompile
+precompile: .tools/grpcurl
+	CGO_ENABLED=1 go build -race ./cmd/malachi ./terraform/provider
+	cd deploy && go list -export -test -deps ./... >/dev/null
+	cd tools && go list -export -test -deps ./release >/dev/null
+
+.PHONY: fmt
+fmt: .tools/golangci-lint ## format the code, and wrap it at 120 columns
+	.tools/golangci-lint fmt
+
 .PHONY: lint
 lint: .tools/golangci-lint ## check format, vet and lint rules
-	@test -z "$$(gofmt -l $$(git ls-files '*.go' | grep -v ^gen/))" || { gofmt -l $$(git ls-files '*.go' | grep -v ^gen/); exit 1; }
-	go vet ./...
 	.tools/golangci-lint run ./...
+	.tools/golangci-lint fmt --diff deploy tools/release e2e/bench
 
 .tools/golangci-lint: Makefile
 	@mkdir -p .tools

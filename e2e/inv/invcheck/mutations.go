@@ -58,7 +58,7 @@ func runMutations(dir, only string) error {
 	var mu sync.Mutex
 	var bad []string
 	var g errgroup.Group
-	g.SetLimit(runtime.NumCPU())
+	g.SetLimit(3 * runtime.NumCPU()) // most tests spend their time waiting
 	for _, m := range all {
 		g.Go(func() error {
 			start := time.Now()
@@ -120,7 +120,7 @@ const maxAttempts = 3
 func (r *runner) checkMutation(m mutation) (why string, err error) {
 	bin := filepath.Join(r.dir, strings.ReplaceAll(strings.Trim(m.pkg, "./"), "/", "_")+".test")
 	err = r.runOnce(m.pkg, func() error {
-		build := exec.Command("go", "test", "-c", "-o", bin, m.pkg)
+		build := exec.Command("go", "test", "-c", "-vet=off", "-ldflags=-s -w", "-o", bin, m.pkg)
 		build.Env = append(os.Environ(), r.flags)
 		if out, err := build.CombinedOutput(); err != nil {
 			return fmt.Errorf("build tests of %s: %w\n%s", m.pkg, err, out)
@@ -131,9 +131,9 @@ func (r *runner) checkMutation(m mutation) (why string, err error) {
 		return "", err
 	}
 	test := func(name string) (bool, []byte) {
-		cmd := exec.Command(bin, "-test.run", "^"+m.test+"$", "-test.timeout", "5m", "-test.v")
+		cmd := exec.Command(bin, "-test.run", "^"+m.test+"$", "-test.timeout", "5m", "-test.v", "-test.failfast")
 		cmd.Dir = m.pkg
-		cmd.Env = append(os.Environ(), r.flags, "MALACHI_MUTATE="+name)
+		cmd.Env = append(os.Environ(), r.flags, "MALACHI_MUTATE="+name, "RAPID_SHRINKTIME=1ms", "RAPID_NOFAILFILE=true")
 		out, err := cmd.CombinedOutput()
 		return err == nil && bytes.Contains(out, []byte("--- PASS: "+m.test)), out
 	}
