@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/testport"
 )
 
 func runBenchLine(t *testing.T, args ...string) (code int, out, diag string) {
@@ -64,14 +65,7 @@ func TestBenchWithAnErrorExitsWith8(t *testing.T) {
 }
 
 func TestBenchWithoutABrokerIsUnavailable(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	addr := l.Addr().String()
-	if err := l.Close(); err != nil {
-		t.Fatal(err)
-	}
+	addr := testport.Reserve(t, 1)[0]
 	if code, out, diag := runBenchLine(t, "--server", addr, "--no-floor"); code != exit.Unavailable || out != "" {
 		t.Errorf("exit %d, stdout %s, stderr %s", code, out, diag)
 	}

@@ -34,6 +34,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/internal/process"
+	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/storage/datadir"
 )
 
@@ -57,6 +58,8 @@ func TestScripts(t *testing.T) {
 			e.Setenv("OPS", shared.OpsURL())
 			e.Setenv("SHARED", strings.TrimPrefix(shared.URL(), "http://"))
 			e.Setenv("SHARED_OPS", shared.OpsURL()) // ready sets the other two
+			e.Setenv("RPC", testport.Reserve(t, 1)[0])
+			e.Setenv("GORACE", os.Getenv("GORACE"))
 			e.Setenv("HOME", e.WorkDir)
 			return nil
 		},
@@ -181,11 +184,7 @@ func cmdCert(ts *testscript.TestScript, _ bool, _ []string) {
 	pemFile("ca.pem", "CERTIFICATE", caDER)
 	pemFile("broker.pem", "CERTIFICATE", der)
 	pemFile("broker.key", "PRIVATE KEY", keyDER)
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	ts.Check(err)
-	ts.Setenv("RPC", l.Addr().String())
-	ts.Check(l.Close())
-	text := strings.ReplaceAll(ts.ReadFile("tls.yaml"), "$RPC", l.Addr().String())
+	text := strings.ReplaceAll(ts.ReadFile("tls.yaml"), "$RPC", ts.Getenv("RPC"))
 	ts.Check(os.WriteFile(ts.MkAbs("tls.yaml"), []byte(text), 0o600))
 }
 

@@ -192,6 +192,7 @@ func (v *view) checkEnd(acked map[string]int) {
 // TestChaosCheckerFindsViolations is the checker's negative control. A script is
 // what a reader sees of three acknowledged records.
 func TestChaosCheckerFindsViolations(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-H1")
 	for _, tc := range []struct {
 		writer, script string

@@ -4,12 +4,9 @@ package drill
 
 import (
 	"context"
-	"errors"
 	"flag"
 	"fmt"
 	"io"
-	"math/rand/v2"
-	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -24,6 +21,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/process"
+	"github.com/malachilog/malachi/internal/testport"
 )
 
 // patience is how long anything may take that a healthy cluster does at once.
@@ -80,13 +78,10 @@ var binary = sync.OnceValues(func() (string, error) {
 	return out, nil
 })
 
-// always are the drills that -short does not leave out.
-var always = []string{"TestKillEachRole", "TestKillAll", "TestCommandsOutliveTheirBroker"}
-
 // newCluster plans n brokers that found a cluster together, without starting them.
 func newCluster(t *testing.T, n int) *cluster {
 	t.Helper()
-	if testing.Short() && !slices.Contains(always, t.Name()) {
+	if testing.Short() && t.Name() != "TestKillAll" {
 		t.Skip("make test ALL=1 runs it")
 	}
 	bin, err := binary()
@@ -119,25 +114,7 @@ func (c *cluster) add(extra string) *node {
 	c.t.Helper()
 	b := &node{t: c.t, number: len(c.nodes) + 1, dir: c.t.TempDir(), extra: extra}
 	b.data = filepath.Join(b.dir, "data")
-	var open []net.Listener
-	for len(b.ports) < 5 {
-		// Below the ports that outgoing connections get: one that is planned stays free until its broker starts.
-		l, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", 10_000+rand.IntN(22_000)))
-		if errors.Is(err, syscall.EADDRINUSE) {
-			continue
-		}
-		if err != nil {
-			c.t.Fatal(err)
-		}
-		open = append(open, l)
-		at := l.Addr().String()
-		if !slices.ContainsFunc(c.nodes, func(other *node) bool { return slices.Contains(other.ports, at) }) { // it is planned, and free until that one starts
-			b.ports = append(b.ports, at)
-		}
-	}
-	for _, l := range open {
-		_ = l.Close()
-	}
+	b.ports = testport.Reserve(c.t, 5)
 	c.nodes = append(c.nodes, b)
 	return b
 }

@@ -16,6 +16,7 @@ import (
 
 // TestComeAndGo grows a cluster of one broker and shrinks it again to one, which is not the founder. Several join at a time, and several leave.
 func TestComeAndGo(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-M15", "INV-S18", "INV-D1")
 	c := newCluster(t, 1)
 	c.joining(2, "")
@@ -49,6 +50,7 @@ func TestComeAndGo(t *testing.T) {
 
 // TestReplaceEach replaces each of three brokers by a new one with other ports and another folder, and moves one with its folder to other ports.
 func TestReplaceEach(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-S18", "INV-D1")
 	c := newCluster(t, 3)
 	members := c.nodes[:3:3]
@@ -86,6 +88,7 @@ func TestReplaceEach(t *testing.T) {
 
 // TestEachDiskIsLostOnce kills one broker after the other and starts it with an empty disk and the same configuration.
 func TestEachDiskIsLostOnce(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-M15", "INV-S18", "INV-D1", "INV-D9", "INV-H2")
 	c := newCluster(t, 3)
 	c.start()
@@ -117,6 +120,7 @@ func TestEachDiskIsLostOnce(t *testing.T) {
 // TestLostMajority loses two of three disks at once. The third broker is made to go on alone: it serves what it has, says what is lost, and takes in two new
 // ones. The lost folders turn up again and are refused.
 func TestLostMajority(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M14", "INV-M15", "INV-S18", "INV-D9", "INV-H2")
 	c := newCluster(t, 3)
 	lost, left := c.nodes[:2], c.nodes[2]
@@ -179,6 +183,7 @@ func TestLostMajority(t *testing.T) {
 // TestComeBackLate has a broker away for so long that its votes are given to others. It joins again by itself, although its configuration names only one other
 // broker, which is dead: while the others run, and when all start after a power cut, whoever is first.
 func TestComeBackLate(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-M15", "INV-S18", "INV-D1", "INV-H2")
 	c := newCluster(t, 4)
 	members := c.nodes[:4:4]

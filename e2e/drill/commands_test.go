@@ -17,6 +17,7 @@ import (
 
 // TestCommandsOutliveTheirBroker: a produce and a consume that were given one broker go on when that one is killed, and say who is asked instead.
 func TestCommandsOutliveTheirBroker(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-C14")
 	c := newCluster(t, 3)
 	c.start()
@@ -94,6 +95,7 @@ func TestCommandsOutliveTheirBroker(t *testing.T) {
 
 // TestFileThroughKills: a file is written while one broker after the other is killed and started again. The topic has its lines, each once and in order.
 func TestFileThroughKills(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-P1", "INV-H2")
 	c := newCluster(t, 3)
 	c.start()

@@ -20,6 +20,7 @@ import (
 
 // TestKillEachRole kills the primary, a follower and the leader of the metadata in turn, under load, and starts each again.
 func TestKillEachRole(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-D1", "INV-S8", "INV-S10", "INV-H2")
 	c, l, stop := underLoad(t, 4, 6, 300)
 	for _, role := range []string{"primary", "follower", "leader"} {
@@ -46,6 +47,7 @@ func TestKillEachRole(t *testing.T) {
 
 // TestKillAll kills all brokers at once.
 func TestKillAll(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-D1", "INV-S11")
 	c, l, stop := underLoad(t, 4, 6, 500)
 	for _, b := range c.nodes {
@@ -71,6 +73,7 @@ func TestKillAll(t *testing.T) {
 
 // TestWipedDisk loses a broker's folder: an empty one is a new broker, which joins beside the memory of the old, and never votes in its name.
 func TestWipedDisk(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-D9", "INV-H2")
 	c, l, stop := underLoad(t, 2, 4, 300)
 	victim := c.nodes[2]
@@ -99,6 +102,7 @@ func TestWipedDisk(t *testing.T) {
 // TestClonedAndRolledBackDisks: a copy of a broker's folder beside the original, and a folder that was set back, are refused with exit code 78, and
 // disturb nobody.
 func TestClonedAndRolledBackDisks(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-D9", "INV-H2")
 	c, l, stop := underLoad(t, 2, 4, 200)
 	c.explained = []string{"two processes run with one broker id"}
@@ -145,6 +149,7 @@ func copyDir(t *testing.T, to, from string) {
 
 // TestCopyWaitsToBeJudged: a copy that starts while no other broker answers waits for one, and takes no part in the metadata in the original's name.
 func TestCopyWaitsToBeJudged(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-D9", "INV-H2")
 	c, l, stop := underLoad(t, 2, 4, 200)
 	c.explained = []string{"two processes run with one broker id"}
@@ -221,6 +226,7 @@ func (b *node) endsRefused(from int, what, why string) {
 // TestRotIsHealed flips a byte in one sealed copy of a stopped broker, cuts another short and removes a third: all are whole again soon after the start,
 // byte by byte as on the other brokers.
 func TestRotIsHealed(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-R1", "INV-S3", "INV-H2")
 	c := newCluster(t, 3)
 	c.start()
@@ -314,6 +320,7 @@ func same(c *cluster, segs []*v1.Segment, file func(*node, *v1.Segment) string) 
 
 // TestGrowth grows a cluster of one to three, raises the replication factor, sees the heads roll onto three brokers, and kills one.
 func TestGrowth(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M6")
 	c := newCluster(t, 1)
 	first := c.nodes[0]
@@ -375,6 +382,7 @@ func TestGrowth(t *testing.T) {
 
 // TestActivate drains a broker and activates it again: the ranges are back on three replicas at once, and when the primary is killed then, nobody waits for it.
 func TestActivate(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-S16")
 	c, l, stop := underLoad(t, 4, 6, 300)
 	drained := c.primary(topic)

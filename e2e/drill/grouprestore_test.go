@@ -105,6 +105,7 @@ func (c *cluster) recorded(url, group string) bool {
 // TestGroupsOutliveTheirCluster splits a topic, has one group read half of it and another one all, and loses the cluster with what was not in the bucket yet. Restored elsewhere, both
 // go on: nothing that was worked off comes again, nothing that came back is left out, and who had read what is lost is told, once for each range.
 func TestGroupsOutliveTheirCluster(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-G5", "INV-G10", "INV-C12")
 	place := func() string { return "dir:" + t.TempDir() }
 	one := func(url string) *cluster {

@@ -187,6 +187,7 @@ func (c *cluster) create(ranges int32) {
 
 // TestJudgeSees gives the checker one of each fault.
 func TestJudgeSees(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-H1")
 	good := func() []entry {
 		var out []entry

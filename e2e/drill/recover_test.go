@@ -18,6 +18,7 @@ import (
 // TestRecoverOnALaggingSurvivor recovers on a broker that missed a split, records,
 // a policy and a consumer group, all of which had been flushed.
 func TestRecoverOnALaggingSurvivor(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-C16", "INV-T18")
 	c := newCluster(t, 3)
 	bucket := filepath.Join(t.TempDir(), "bucket")

@@ -45,6 +45,7 @@ func batchOver(t *testing.T, path string, num, den int) (found batch.Header) {
 // readers get all else, are told of the one lost batch with its count, and go on behind it, and the copies are identical again. One whose copies are damaged in
 // different places is healed without a word.
 func TestEveryCopyRots(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-R5", "INV-C4")
 	c := newCluster(t, 3)
 	c.start()
@@ -129,6 +130,7 @@ func TestEveryCopyRots(t *testing.T) {
 
 // TestNewestRecordsRot: the copy of an open segment that readers are served from does not verify any more. The others do: everything is read, by who waits a moment.
 func TestNewestRecordsRot(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-C14")
 	c := newCluster(t, 3)
 	c.start()

@@ -158,6 +158,7 @@ func TestTierUnderFire(t *testing.T) {
 // TestRottedFooters: of evicted segments nothing but the records is left in the bucket's folder, headers and footers have rotted. They are read, no operator can give them up, and they get new objects
 // without a copy on any disk.
 func TestRottedFooters(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-R3", "INV-R5")
 	folder := t.TempDir()
 	c := tiered(t, "dir:"+folder)

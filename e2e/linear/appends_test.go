@@ -229,6 +229,7 @@ func (h *logHistory) primary() (n *node, segments int) {
 // brokers who are told that they are at the tail have seen every record that was acknowledged before they asked; what was refused is not there. All that
 // while segments roll each second, and the broker that serves the range is stopped, twice.
 func TestAppendsAreLinearizable(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-C13", "INV-H1")
 	c := newCluster(t)
 	c.create("log")
@@ -370,6 +371,7 @@ func (h *logHistory) appends() []porcupine.Operation {
 
 // TestLogModelSees gives the model short histories by hand, of which it must take the good and refuse the bad ones.
 func TestLogModelSees(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-H1")
 	add := func(from, to int64, value string, o outcome) porcupine.Operation {
 		return porcupine.Operation{Input: logCall{value}, Output: logAnswer{outcome: o}, Call: from, Return: to}

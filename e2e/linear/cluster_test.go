@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
-	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -26,6 +25,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/rpc/codec"
 	"github.com/malachilog/malachi/storage"
@@ -76,20 +76,6 @@ func (s *said) last(n int) string {
 	return strings.Join(lines[max(0, len(lines)-n):], "\n")
 }
 
-// free are addresses with ports that were free a moment ago.
-func free(t *testing.T, n int) (out []string) {
-	t.Helper()
-	for range n {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer func() { _ = l.Close() }()
-		out = append(out, l.Addr().String())
-	}
-	return out
-}
-
 func newCluster(t *testing.T) *cluster {
 	t.Helper()
 	seed := uint64(time.Now().UnixNano())
@@ -111,7 +97,7 @@ func newCluster(t *testing.T) *cluster {
 	t.Cleanup(c.giveUp)
 	hc := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 32}}
 	t.Cleanup(hc.CloseIdleConnections)
-	ports, folder := free(t, 5*brokers), t.TempDir()
+	ports, folder := testport.Reserve(t, 5*brokers), t.TempDir()
 	rpc := []string{ports[2], ports[7], ports[12]}
 	var opening sync.WaitGroup
 	for i := range c.nodes {

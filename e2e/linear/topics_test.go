@@ -205,6 +205,7 @@ func (h *topicHistory) call(ctx context.Context, n *node, r *rand.Rand, id strin
 // TestTopicsAreLinearizable: what callers of all brokers see of topics is explained by one order of their calls, while a broker stops and comes back,
 // and callers give up in the middle.
 func TestTopicsAreLinearizable(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M12", "INV-H1")
 	c := newCluster(t)
 	c.create("first")
@@ -341,6 +342,7 @@ func without(t *testing.T, ops []porcupine.Operation, which func(topicCall, topi
 
 // TestTopicModelSees gives the model short histories by hand, of which it must take the good and refuse the bad ones.
 func TestTopicModelSees(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-H1")
 	op := func(from, to int64, c topicCall, a topicAnswer) porcupine.Operation {
 		c.name = "t"

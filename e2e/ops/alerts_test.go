@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -23,6 +22,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/services/broker"
 )
 
@@ -135,6 +135,7 @@ func unknown(expr string, has map[string][]string) (out []string) {
 }
 
 func TestUnknownIsFound(t *testing.T) {
+	t.Parallel()
 	has := map[string][]string{"malachi_a": {"topic"}}
 	for expr, want := range map[string]string{
 		`sum by (topic, instance) (malachi_a{topic="x"})`: "[]", `malachi_b / malachi_a`: "[malachi_b]", `malachi_a{group="x"}`: "[malachi_a{group}]", `max by (group) (malachi_a)`: "[group]",
@@ -145,24 +146,10 @@ func TestUnknownIsFound(t *testing.T) {
 	}
 }
 
-// free are addresses with ports that were free a moment ago.
-func free(t *testing.T, n int) (out []string) {
-	t.Helper()
-	for range n {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer func() { _ = l.Close() }() // together, so that each is another one
-		out = append(out, l.Addr().String())
-	}
-	return out
-}
-
 // three are the addresses of the API and operations ports of three brokers that have founded a cluster with a bucket.
 func three(t *testing.T) (apis, ops []string) {
 	t.Helper()
-	ports := free(t, 15)
+	ports := testport.Reserve(t, 15)
 	ctx, stop := context.WithCancel(context.WithoutCancel(t.Context()))
 	folder, founders := t.TempDir(), []string{ports[2], ports[7], ports[12]}
 	var running sync.WaitGroup
@@ -224,6 +211,7 @@ func scrape(t *testing.T, ops string, has map[string][]string) {
 
 // TestPanelsAndAlertsHaveTheirMetrics: three brokers are written to and read from, by a consumer group, too. Then they have every metric and label that a panel or an alert names.
 func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
+	t.Parallel()
 	all := append(panels(t), alerts(t)...)
 	apis, ops := three(t)
 	c, err := client.New(client.Config{Servers: apis})
@@ -283,6 +271,7 @@ func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 
 // TestPromtool: Prometheus reads the alerts and the expressions of the panels, and each alert fires when it should and not when all is well.
 func TestPromtool(t *testing.T) {
+	t.Parallel()
 	tool, err := exec.LookPath("promtool")
 	if err != nil {
 		t.Skip("NO ALERT IS TRIED: there is no promtool here, which Debian's package prometheus has")

@@ -9,6 +9,7 @@ import (
 )
 
 func TestManualLinksResolve(t *testing.T) {
+	t.Parallel()
 	var pages []string
 	for _, pattern := range []string{"../../*.md", "../../docs/*.md", "../../docs/reference/*.md"} {
 		matches, err := filepath.Glob(pattern)

@@ -82,6 +82,10 @@ func procedureBlocks(t *testing.T, page string) (blocks []block) {
 }
 
 func TestPage(t *testing.T) {
+	t.Parallel()
+	if testing.Short() {
+		t.Skip("make test ALL=1 runs it")
+	}
 	var raw []byte
 	for _, name := range []string{"operations.md", "disaster-recovery.md"} {
 		text, err := os.ReadFile("../../docs/" + name)
@@ -125,8 +129,12 @@ func TestPage(t *testing.T) {
 // variable is what the page writes for a part of a message that is another each time.
 var variable = regexp.MustCompile(`…|\[…\]|\b[NMQAB]\b|\bID\b|"zone"`)
 
+// wrappedString matches the line break inside a long string.
+var wrappedString = regexp.MustCompile(`" ?\+\n\s*"`)
+
 // TestMessages looks up every message that the tables explain in the source: who changes one is sent to the page.
 func TestMessages(t *testing.T) {
+	t.Parallel()
 	page, err := os.ReadFile("../../docs/troubleshooting.md")
 	if err != nil {
 		t.Fatal(err)
@@ -138,7 +146,7 @@ func TestMessages(t *testing.T) {
 				return err
 			}
 			text, err := os.ReadFile(path)
-			source.Write(text)
+			source.Write(wrappedString.ReplaceAll(text, nil))
 			return err
 		})
 		if err != nil {

@@ -7,10 +7,16 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/malachilog/malachi/internal/testport"
 )
 
 // TestPages runs the commands of pages that speak of one broker on this machine: those of each block in which a word is found, with what a reader has done before and does next.
 func TestPages(t *testing.T) {
+	t.Parallel()
+	if testing.Short() {
+		t.Skip("make test ALL=1 runs it")
+	}
 	bin := t.TempDir()
 	if out, err := exec.Command("go", "build", "-o", filepath.Join(bin, "malachi"), "github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {
 		t.Fatalf("build: %v\n%s", err, out)
@@ -38,7 +44,7 @@ func TestPages(t *testing.T) {
 			if commands == "" {
 				t.Fatal("the page has no such commands")
 			}
-			dir, ports := t.TempDir(), free(t, 2)
+			dir, ports := t.TempDir(), testport.Reserve(t, 2)
 			if err := os.Symlink(bin, filepath.Join(dir, "bin")); err != nil {
 				t.Fatal(err)
 			}

@@ -59,6 +59,7 @@ func expectValues(t *testing.T, m *client.Member, limit int, want string) {
 }
 
 func TestUnfinishedRecordIsRedelivered(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-G12")
 	_, c := startOrders(t, 1, 6)
 	for _, fault := range []string{"panic", "return", "cancel"} {
@@ -87,6 +88,7 @@ func TestUnfinishedRecordIsRedelivered(t *testing.T) {
 }
 
 func TestConsumerStopsWhenCancelled(t *testing.T) {
+	t.Parallel()
 	_, c := startOrders(t, 1, 4)
 	consumer, err := c.Consume("orders", client.ConsumeConfig{})
 	requireOK(t, err)
@@ -104,6 +106,7 @@ func TestConsumerStopsWhenCancelled(t *testing.T) {
 }
 
 func TestManualCommitAfterBreak(t *testing.T) {
+	t.Parallel()
 	_, c := startOrders(t, 1, 6)
 	m := newMember(t, c, "bills", client.GroupConfig{Commit: client.CommitManual})
 	for _, want := range []string{"0 1 2", "3 4 5"} {
@@ -135,6 +138,7 @@ func dialThrough(t *testing.T, transport http.RoundTripper, servers ...string) *
 }
 
 func TestFailedFlushCommitsNothing(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-G12")
 	s, c := startOrders(t, 1, 6)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -162,6 +166,7 @@ func TestFailedFlushCommitsNothing(t *testing.T) {
 // TestLossIsReported: another member takes over while the handler runs. It has
 // no range at first, and must not take that for the end of the topic.
 func TestLossIsReported(t *testing.T) {
+	t.Parallel()
 	s, c := startOrders(t, 1, 2)
 	for i, cfg := range []client.GroupConfig{{Session: time.Second}, {WorkTimeout: time.Second}} {
 		group, link := fmt.Sprint("g", i), &cable{refused: func() {}}
@@ -193,6 +198,7 @@ func TestLossIsReported(t *testing.T) {
 }
 
 func TestRebalanceAfterOneRecord(t *testing.T) {
+	t.Parallel()
 	_, c := startOrders(t, 4, 200)
 	all := &shared{got: map[string]int{}}
 	poll := &v1.PollRequest{Topic: "orders", Group: "bills"}
@@ -222,6 +228,7 @@ func TestRebalanceAfterOneRecord(t *testing.T) {
 }
 
 func TestGroupEndIsFixedAtStart(t *testing.T) {
+	t.Parallel()
 	_, c := startOrders(t, 1, 3)
 	n := 0
 	for r, err := range newMember(t, c, "bills", client.GroupConfig{ExitAtEnd: true}).Records(t.Context()) {
@@ -236,6 +243,7 @@ func TestGroupEndIsFixedAtStart(t *testing.T) {
 }
 
 func TestOffsetBeyondEndIsRefused(t *testing.T) {
+	t.Parallel()
 	_, c := startOrders(t, 1, 3)
 	ctx, api := t.Context(), c.Groups()
 	j, err := api.Join(ctx, &v1.JoinRequest{Topic: "orders", Group: "bills", Name: "job"})
@@ -273,6 +281,7 @@ func (b isolatedBroker) RoundTrip(r *http.Request) (*http.Response, error) {
 }
 
 func TestReadersLeaveIsolatedBroker(t *testing.T) {
+	t.Parallel()
 	s, _ := startOrders(t, 1, 1)
 	link := isolatedBroker{strings.TrimPrefix(s.URL(), "http://")}
 	expectValues(t, newMember(t, dialThrough(t, link, "http://isolated"), "bills", client.GroupConfig{}), 1, "0")
@@ -308,6 +317,7 @@ func BenchmarkJoinBesideSlowMember(b *testing.B) {
 }
 
 func TestEachIterationHasItsOwnEnd(t *testing.T) {
+	t.Parallel()
 	_, c := startOrders(t, 1, 3)
 	m := newMember(t, c, "bills", client.GroupConfig{ExitAtEnd: true})
 	expectValues(t, m, 2, "0 1")

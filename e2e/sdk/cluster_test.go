@@ -20,6 +20,7 @@ import (
 )
 
 func TestNoFailoverIntoAnotherCluster(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-P11")
 	own, other := clienttest.Start(t), clienttest.Start(t)
 	own.Client(t, "orders")
@@ -63,6 +64,7 @@ func TestNoFailoverIntoAnotherCluster(t *testing.T) {
 
 // The proxy stands for a tunnel: the broker advertises another address than the client was given.
 func TestAdminCallsDiscoverBrokers(t *testing.T) {
+	t.Parallel()
 	broker, err := url.Parse(clienttest.Start(t).URL())
 	if err != nil {
 		t.Fatal(err)

@@ -19,6 +19,7 @@ import (
 // TestRetryAfterLostResponseIsDeduplicated: a record is written and its answer is lost; the range is split, and the broker restarts, before the client sends it again. It is there once, with or
 // without a key, and the client is told.
 func TestRetryAfterLostResponseIsDeduplicated(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-P1", "INV-P5")
 	s := clienttest.Start(t)
 	direct := s.Client(t, "t")

@@ -13,6 +13,10 @@ import (
 
 // TestExamplesPrintWhatTheySay runs each example of package client against a new broker.
 func TestExamplesPrintWhatTheySay(t *testing.T) {
+	t.Parallel()
+	if testing.Short() {
+		t.Skip("make test ALL=1 runs it")
+	}
 	source, err := os.ReadFile("../../client/example_test.go")
 	if err != nil {
 		t.Fatal(err)

@@ -76,6 +76,7 @@ func until(t *testing.T, what string, ok func() bool) {
 
 // TestMembersShareATopic: one reads all, three read a part each, and after two have left the last one has all again. No record comes twice, as nobody dies.
 func TestMembersShareATopic(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	topicOf(t, c, 4)
@@ -146,6 +147,7 @@ func TestMembersShareATopic(t *testing.T) {
 
 // TestMemberResumesAfterProcessedRecords: a loop that breaks within a record gets that one again, here or at the next member, and nothing before.
 func TestMemberResumesAfterProcessedRecords(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	topicOf(t, c, 1)
@@ -210,6 +212,7 @@ func TestMemberResumesAfterProcessedRecords(t *testing.T) {
 
 // TestStaticMemberReplacesPredecessor: a reader that is started again under its name has its ranges at once, and the one before ends instead of taking them back.
 func TestStaticMemberReplacesPredecessor(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	topicOf(t, c, 2)
@@ -248,6 +251,7 @@ func TestStaticMemberReplacesPredecessor(t *testing.T) {
 // TestManualCommitsDoNotBlockMerge: two members commit every 50th record, not counting what comes again, and their ranges are merged when neither has reached it. The rest comes all the same: at once where
 // the program says how to finish, else when one has left its half to the other.
 func TestManualCommitsDoNotBlockMerge(t *testing.T) {
+	t.Parallel()
 	for _, told := range []bool{true, false} {
 		t.Run(fmt.Sprint("BeforeCommit ", told), func(t *testing.T) {
 			s := clienttest.Start(t)

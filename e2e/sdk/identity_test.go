@@ -17,6 +17,7 @@ import (
 
 // TestRecordIDs: readers of the SDK and of the API know a record by one name, also those who begin within a page.
 func TestRecordIDs(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t, "t")
 	if err := c.Produce(t.Context(), "t", client.Record{Key: []byte("a")}, client.Record{Key: []byte("a")}, client.Record{Key: []byte("b")}); err != nil {

@@ -22,6 +22,7 @@ import (
 
 // TestDelayedAttemptIsNotStored: the first attempt of a record is held up on its way and arrives when the client has sent it again, and a newer one of its key after it.
 func TestDelayedAttemptIsNotStored(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-C5")
 	s := clienttest.Start(t)
 	s.Client(t, "t")

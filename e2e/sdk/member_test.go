@@ -18,6 +18,7 @@ import (
 
 // TestCommitFlushesFirst: a program that gathers what it writes has written the record in hand, too, when the group is told of it.
 func TestCommitFlushesFirst(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	topicOf(t, c, 1)
@@ -49,6 +50,7 @@ func TestCommitFlushesFirst(t *testing.T) {
 
 // TestCloseEndsMembers: a loop over a group ends when its client is closed.
 func TestCloseEndsMembers(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	topicOf(t, c, 1)
@@ -74,6 +76,7 @@ func TestCloseEndsMembers(t *testing.T) {
 
 // TestMemberRejoinsAfterLeave: a member that has left may read again, as another one.
 func TestMemberRejoinsAfterLeave(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	topicOf(t, c, 1)
@@ -103,6 +106,7 @@ func TestMemberRejoinsAfterLeave(t *testing.T) {
 
 // TestForcedResetStopsThePage: who hears that the group was put elsewhere goes on there at once, and not behind the page in hand.
 func TestForcedResetStopsThePage(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	topicOf(t, c, 1)
@@ -154,6 +158,7 @@ func (d *twoDoors) RoundTrip(r *http.Request) (*http.Response, error) {
 
 // TestMemberSurvivesHungBroker: the broker hangs that a member calls while its program works on a record. Another one hears of it within the session.
 func TestMemberSurvivesHungBroker(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	topicOf(t, s.Client(t), 1)
 	write(t, s.Client(t), 1, 0, 1)
@@ -185,6 +190,7 @@ func TestMemberSurvivesHungBroker(t *testing.T) {
 
 // TestManualCommitsUnderLoad: a program that commits seldom never comes to the end of the topic, and is asked all the same to finish when another member is to get a range.
 func TestManualCommitsUnderLoad(t *testing.T) {
+	t.Parallel()
 	for _, told := range []bool{true, false} {
 		t.Run(fmt.Sprint("BeforeCommit ", told), func(t *testing.T) {
 			s := clienttest.Start(t)
@@ -249,6 +255,7 @@ func (p *polls) RoundTrip(r *http.Request) (*http.Response, error) {
 
 // TestExitAtEndDoesNotBusyPoll: a member that is to exit at the end has to wait for another one, which has the other half of what was merged. It does not ask without a pause.
 func TestExitAtEndDoesNotBusyPoll(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	topicOf(t, c, 2)
@@ -314,6 +321,7 @@ func TestExitAtEndDoesNotBusyPoll(t *testing.T) {
 
 // TestCommitsAreBatched: records come one by one. The group is told of them once a second, and not with each call.
 func TestCommitsAreBatched(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	topicOf(t, c, 1)
@@ -343,6 +351,7 @@ func TestCommitsAreBatched(t *testing.T) {
 
 // TestCommitAfterLeave says that it came too late.
 func TestCommitAfterLeave(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	topicOf(t, c, 1)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"io/fs"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -19,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testport"
 )
 
 // releases are the commits from which a rolling restart leads to this build, and back.
@@ -48,18 +48,7 @@ func buildRelease(release string) (string, error) {
 // trio plans three brokers that found a cluster.
 func trio(t *testing.T) (all []*broker) {
 	t.Helper()
-	var open []net.Listener
-	var ports []string
-	for len(ports) < 15 {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		open, ports = append(open, l), append(ports, l.Addr().String())
-	}
-	for _, l := range open {
-		_ = l.Close()
-	}
+	ports := testport.Reserve(t, 15)
 	list := "[" + strings.Join([]string{ports[2], ports[7], ports[12]}, ", ") + "]"
 	for i := 0; i < len(ports); i += 5 {
 		all = append(all, newBroker(t, t.TempDir(), fmt.Sprintf("api: %s\nops: %s\nrpc: %s\nraft: %s\ngossip: %s\nbootstrap_expect: 3\nfounders: %s\njoin: %s\n",
@@ -142,9 +131,15 @@ func tree(t *testing.T, dir string) string {
 
 // TestThereAndBack takes a cluster of the release over by a rolling restart under load, back again, and over once more; then it raises the level, which ends the way back.
 func TestThereAndBack(t *testing.T) {
+	if testing.Short() {
+		t.Skip("make test ALL=1 runs it")
+	}
 	inv.Covers(t, "INV-O8", "INV-M17")
 	for _, r := range releases {
-		t.Run(r.commit, func(t *testing.T) { rollThereAndBack(t, r.commit, r.level+1) })
+		t.Run(r.commit, func(t *testing.T) {
+			t.Parallel()
+			rollThereAndBack(t, r.commit, r.level+1)
+		})
 	}
 }
 

@@ -71,6 +71,7 @@ func reason(out map[string]any) string {
 }
 
 func TestCreateProduceAndFetchOverPlainHTTP(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	if code, out := post(t, s, "AdminService/CreateTopic", `{"name":"orders","initialRanges":4}`); code != 200 {
 		t.Fatalf("%d %v", code, out)
@@ -109,6 +110,7 @@ func TestCreateProduceAndFetchOverPlainHTTP(t *testing.T) {
 }
 
 func TestInvalidInputIsRejected(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	post(t, s, "AdminService/CreateTopic", `{"name":"a"}`)
 	post(t, s, "AdminService/CreateTopic", `{"name":"b"}`)
@@ -188,6 +190,7 @@ func withCodec(b []byte, codec byte) []byte {
 }
 
 func TestAllProtocolsStoreSameBytes(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	value, err := structpb.NewValue(map[string]any{"z": 1, "a": []any{true, nil, 0.1, 1.0, "ü\u2028\"\\\n"}})
 	if err != nil {
@@ -238,6 +241,7 @@ func TestAllProtocolsStoreSameBytes(t *testing.T) {
 }
 
 func TestFetchIsFairAndOrderedAcrossRanges(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-C9", "INV-C8")
 	s := clienttest.Start(t)
 	c := s.Client(t)
@@ -297,6 +301,7 @@ func TestFetchIsFairAndOrderedAcrossRanges(t *testing.T) {
 }
 
 func TestLongPollWakesOnRecordOrTimesOut(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-C10")
 	s := clienttest.Start(t)
 	c := s.Client(t, "t")
@@ -328,6 +333,7 @@ func TestLongPollWakesOnRecordOrTimesOut(t *testing.T) {
 }
 
 func TestSubscribeStreamsHeartbeatsAndResumes(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t, "t")
 	fetch := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient, s.URL())))
@@ -384,6 +390,7 @@ func TestSubscribeStreamsHeartbeatsAndResumes(t *testing.T) {
 }
 
 func TestRestartLosesAndDuplicatesNothing(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-S16", "INV-D5")
 	s := clienttest.Start(t)
 	c := s.Client(t, "t")
@@ -434,6 +441,7 @@ func TestRestartLosesAndDuplicatesNothing(t *testing.T) {
 }
 
 func TestRecreatedTopicRejectsOldCursors(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t, "t")
 	if err := c.Produce(t.Context(), "t", client.Record{Value: []byte("old")}); err != nil {
@@ -459,6 +467,7 @@ func TestRecreatedTopicRejectsOldCursors(t *testing.T) {
 }
 
 func TestProduceReturnsResultPerRun(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	post(t, s, "AdminService/CreateTopic", `{"name":"t","initialRanges":16}`)
 	var recs []string
@@ -482,6 +491,7 @@ func TestProduceReturnsResultPerRun(t *testing.T) {
 }
 
 func TestOpsPortServesEndpoints(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	for ready := false; !ready; { // readiness waits for the check of existing replicas
 		res, err := http.Get(s.OpsURL() + "/readyz")
@@ -555,6 +565,7 @@ func TestOpsPortServesEndpoints(t *testing.T) {
 
 // TestPagesDoNotShareMemory reads several topics at once, in every encoding: no call sees the bytes of another.
 func TestPagesDoNotShareMemory(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t, "t0", "t1", "t2", "t3")
 	for i := range 4 {

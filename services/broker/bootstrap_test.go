@@ -52,6 +52,7 @@ func bootstrapWithBucket(t *testing.T, url string) (cluster, said string) {
 }
 
 func TestBootstrapWithMissingOrEmptyBucket(t *testing.T) {
+	t.Parallel()
 	for _, folder := range []string{t.TempDir(), filepath.Join(t.TempDir(), "not", "there")} {
 		if _, said := bootstrapWithBucket(t, "dir:"+folder); !strings.Contains(said, "bootstrapping a cluster") || strings.Contains(said, "level=WARN msg=\"the bucket") {
 			t.Errorf("%s", said)
@@ -61,6 +62,7 @@ func TestBootstrapWithMissingOrEmptyBucket(t *testing.T) {
 
 // The bucket names no broker to contact, so bootstrap proceeds and logs how to restore.
 func TestBootstrapWithBucketOfLostCluster(t *testing.T) {
+	t.Parallel()
 	lost := storage.ClusterID{7}
 	for name, record := range map[string]func(context.Context, objectstore.Bucket) error{
 		"brokers that nobody on loopback alone can be of": func(ctx context.Context, b objectstore.Bucket) error {

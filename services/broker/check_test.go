@@ -14,6 +14,7 @@ import (
 )
 
 func TestInvalidHostnamesAreRejected(t *testing.T) {
+	t.Parallel()
 	for name, want := range map[string]string{
 		"broker1": "", "my_host": "", "::1": "", "[::1]": "", "10.0.0.1": "", "fe80::1%eth0": "", " Broker1.example.net ": "",
 		"0.0.0.0": "wildcard address", "[::]": "wildcard address", "http://broker1:4040/": "such as broker1", "broker1:4040": "such as broker1",
@@ -38,6 +39,7 @@ func TestInvalidHostnamesAreRejected(t *testing.T) {
 
 // The check must also create no files.
 func TestCheckMatchesStartupValidation(t *testing.T) {
+	t.Parallel()
 	file := filepath.Join(t.TempDir(), "file")
 	if err := os.WriteFile(file, []byte("x"), 0o600); err != nil {
 		t.Fatal(err)
@@ -68,6 +70,7 @@ func TestCheckMatchesStartupValidation(t *testing.T) {
 }
 
 func TestForeignRaftDirIsRejectedBeforeAdmission(t *testing.T) {
+	t.Parallel()
 	cfg := Config{Data: filepath.Join(t.TempDir(), "data"), RaftDir: t.TempDir(), API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0", Gossip: "127.0.0.1:0", Bootstrap: true}
 	if err := os.WriteFile(filepath.Join(cfg.RaftDir, "IDENTITY"), []byte("cluster a broker b\n"), 0o600); err != nil {
 		t.Fatal(err)
@@ -89,6 +92,7 @@ func TestForeignRaftDirIsRejectedBeforeAdmission(t *testing.T) {
 }
 
 func TestStartupWaitsForOwnDNSName(t *testing.T) {
+	t.Parallel()
 	ctx, cancel := context.WithCancel(t.Context())
 	log := slog.New(slog.NewTextHandler(onWrite(func(line string) {
 		if strings.Contains(line, "the advertised name does not resolve yet") {
@@ -113,6 +117,7 @@ func (f onWrite) Write(b []byte) (int, error) {
 }
 
 func TestFirstStartReportsRequiredDiskSpace(t *testing.T) {
+	t.Parallel()
 	for size, want := range map[int64]string{0: "needs 144 MiB", 16 << 20: "needs 48 MiB"} {
 		err := (&Broker{cfg: Config{JournalFileBytes: size}}).explainDiskFull(syscall.ENOSPC)
 		if !errors.Is(err, storage.ErrDiskFull) || !strings.Contains(err.Error(), want) {

@@ -55,6 +55,7 @@ func breakJournal(t *testing.T, dir string) {
 
 // After a write error, reads continue. Clearing it recovers all acknowledged records and keeps the addresses.
 func TestClearFailedResumesAppendsInProcess(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-D8")
 	cfg := config(t.TempDir())
 	b, err := broker.Open(t.Context(), cfg, slog.New(slog.DiscardHandler))

@@ -16,6 +16,7 @@ import (
 )
 
 func TestValidateReportsEveryError(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-O5")
 	if err := (Config{Data: "d"}).Validate(); err != nil {
 		t.Errorf("the defaults: %v", err)
@@ -53,6 +54,7 @@ func TestValidateReportsEveryError(t *testing.T) {
 }
 
 func TestInvalidDataPathIsRejected(t *testing.T) {
+	t.Parallel()
 	file := filepath.Join(t.TempDir(), "file")
 	if err := os.WriteFile(file, []byte("x"), 0o600); err != nil {
 		t.Fatal(err)
@@ -67,6 +69,7 @@ func TestInvalidDataPathIsRejected(t *testing.T) {
 }
 
 func TestAddressesAreNormalized(t *testing.T) {
+	t.Parallel()
 	clean := Config{Data: "d", Advertise: "broker1", Join: []string{"broker1:4042", "broker2:4042", "broker3:4042"}, Bootstrap: true}
 	for _, join := range [][]string{
 		{"Broker1:4042", " broker2:4042 ", "BROKER3:4042"}, {"broker1:4042", "broker2:4042", "broker2:4042", "", "broker3:4042", "broker1:4042"},
@@ -87,6 +90,7 @@ func TestAddressesAreNormalized(t *testing.T) {
 }
 
 func TestHostnameIsAdvertisedWithTLS(t *testing.T) {
+	t.Parallel()
 	on := func(api, others, ca string) Config {
 		return Config{API: api + ":1", Ops: others + ":2", RPC: others + ":3", Raft: others + ":4", Gossip: others + ":5", TLS: transport.Files{CA: ca}}.WithDefaults()
 	}

@@ -54,6 +54,7 @@ func answerOf(t *testing.T, url string) (int, string) {
 
 // Fills a real file system. Writes fail with a retryable error until a topic is deleted.
 func TestFullDiskServesReadsAndRecovers(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-R7")
 	cfg := config(smallDisk(t, "320m"))
 	cfg.RaftDir = t.TempDir()

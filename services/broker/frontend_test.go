@@ -13,6 +13,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/services/controlplane"
 )
 
@@ -36,18 +37,13 @@ func get(t *testing.T, url string) (int, string) {
 }
 
 func TestWaitingBrokerIsLiveButNotReady(t *testing.T) {
-	var ports []string
-	for range 3 {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		ports = append(ports, l.Addr().String())
-		defer func() { _ = l.Close() }() // the last one listens all the time, and answers nothing
-		if len(ports) < 3 {
-			_ = l.Close()
-		}
+	t.Parallel()
+	ports := testport.Reserve(t, 3)
+	unresponsive, listenErr := net.Listen("tcp", ports[2])
+	if listenErr != nil {
+		t.Fatal(listenErr)
 	}
+	defer unresponsive.Close()
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan error, 1)
 	go func() {
@@ -93,6 +89,7 @@ func TestWaitingBrokerIsLiveButNotReady(t *testing.T) {
 
 // This keeps cluster-wide sums correct. A full Raft disk also counts as a full disk.
 func TestGaugesCountOnlyLocalWork(t *testing.T) {
+	t.Parallel()
 	if n := countCoordinatedTopics([]controlplane.VnodeStatus{{Topics: 1, Leader: true}, {Topics: 2, HasLeader: true}, {Topics: 4, Leader: true}}); n != 5 {
 		t.Errorf("it coordinates %d topics", n)
 	}

@@ -8,6 +8,7 @@ import (
 )
 
 func TestPollingConsumersShareTopicAndRebalance(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	if code, out := post(t, s, "AdminService/CreateTopic", `{"name":"orders","initialRanges":4}`); code != 200 {
 		t.Fatalf("%d %v", code, out)
@@ -74,6 +75,7 @@ func TestPollingConsumersShareTopicAndRebalance(t *testing.T) {
 }
 
 func TestInvalidGroupRequestsChangeNothing(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	for _, name := range []string{"orders", "others"} {
 		if code, out := post(t, s, "AdminService/CreateTopic", fmt.Sprintf(`{"name":%q,"initialRanges":2}`, name)); code != 200 {

@@ -18,6 +18,7 @@ import (
 )
 
 func TestGzipRequestsAreAcceptedWithinSizeLimit(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	for name, o := range map[string][]connecthttp.Option{"connect": nil, "json": {connecthttp.WithProtoJSON()}, "grpc": {connecthttp.WithGRPC()}, "grpcweb": {connecthttp.WithGRPCWeb()}} {
 		c := connect.NewClient(connecthttp.NewTransport(&http.Client{Transport: h2()}, s.URL(), append(o, connecthttp.WithSendGzip())...))

@@ -22,6 +22,7 @@ import (
 )
 
 func TestRejectionsNameLimitAndRecord(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	s.Client(t, "t")
 	x := func(n int) string { return strings.Repeat("x", n) }
@@ -49,6 +50,7 @@ func TestRejectionsNameLimitAndRecord(t *testing.T) {
 
 // The defaults of grpcio and others: 4 MiB a message, nested at most 100 deep.
 func TestJSONPagesFitBinaryClients(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	nested := func(n int) client.Record {
 		return client.Record{Value: []byte(strings.Repeat(`{"a":`, n) + "1" + strings.Repeat("}", n))}
@@ -79,6 +81,7 @@ func TestJSONPagesFitBinaryClients(t *testing.T) {
 }
 
 func TestStreamsPassProxies(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	s.Client(t, "t")
 	const request = `{"topic":"t","start":{"latest":true},"heartbeatMs":60000}`

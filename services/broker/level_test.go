@@ -11,6 +11,7 @@ import (
 )
 
 func TestDataDirRecordsFeatureLevelBeforeServing(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M10")
 	cfg := config(t.TempDir())
 	_, stop := serve(t, cfg)

@@ -11,6 +11,7 @@ import (
 )
 
 func TestListsSupportOptionalPagination(t *testing.T) {
+	t.Parallel()
 	admin := clienttest.Start(t).Client(t).Admin()
 	if _, err := admin.CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: "t", InitialRanges: 16}); err != nil {
 		t.Fatal(err)
@@ -50,6 +51,7 @@ func TestListsSupportOptionalPagination(t *testing.T) {
 }
 
 func TestCreatePolicyIsIdempotent(t *testing.T) {
+	t.Parallel()
 	admin := clienttest.Start(t).Client(t).Admin()
 	one := int32(1)
 	create := func(name, nonce string) error {
@@ -72,6 +74,7 @@ func TestCreatePolicyIsIdempotent(t *testing.T) {
 }
 
 func TestPreviewValidatesNewPolicyWithoutCreatingIt(t *testing.T) {
+	t.Parallel()
 	c := clienttest.Start(t).Client(t)
 	preview := func(name string, copies int32) error {
 		_, err := c.Admin().PreviewPolicy(t.Context(), &v1.PreviewPolicyRequest{Name: name, Create: true, Settings: &v1.PolicySettings{ReplicationFactor: &copies}})

@@ -15,6 +15,7 @@ import (
 )
 
 func TestStatusPageListsTopicsWithoutActiveContent(t *testing.T) {
+	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t)
 	const topics = 120

@@ -9,6 +9,7 @@ import (
 )
 
 func TestPortConflictIsRetriedOnlyForAutomaticPorts(t *testing.T) {
+	t.Parallel()
 	taken := fmt.Errorf("raft: %w", ErrPortInUse)
 	free, fixed := Config{Raft: "127.0.0.1:0", Gossip: "127.0.0.1:4044"}, Config{Raft: "127.0.0.1:4043", Gossip: "127.0.0.1:4044"}
 	for name, c := range map[string]struct {

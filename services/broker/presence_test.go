@@ -22,6 +22,7 @@ import (
 )
 
 func TestBrokersServeDespiteGossipKeyMismatch(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M16")
 	files, pool := certificates(t)
 	keys := []string{keyFile(t, 1), keyFile(t, 1), keyFile(t, 1)}

@@ -18,6 +18,7 @@ import (
 
 // Each key's records arrive once and in order, even from a cursor that predates the first split.
 func TestSplitAndMergeUnderLoad(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-C5", "INV-C6", "INV-C9")
 	c := clienttest.Start(t).Client(t, "orders")
 	admin := c.Admin()
@@ -102,6 +103,7 @@ func TestSplitAndMergeUnderLoad(t *testing.T) {
 
 // A topic whose load has a single key is not split.
 func TestBusyTopicSplitsUpToPolicyLimit(t *testing.T) {
+	t.Parallel()
 	cfg := config(t.TempDir())
 	cfg.SplitAfter = 300 * time.Millisecond
 	c, stop := serve(t, cfg)
@@ -139,6 +141,7 @@ func TestBusyTopicSplitsUpToPolicyLimit(t *testing.T) {
 }
 
 func TestPipelinedProducerKeepsOrderAcrossResize(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-C5")
 	c := clienttest.Start(t).Client(t, "orders")
 	const keys = 50

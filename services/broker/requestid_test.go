@@ -17,6 +17,7 @@ import (
 )
 
 func TestRequestIDMatchesInResponseErrorAndLog(t *testing.T) {
+	t.Parallel()
 	said := &logs{}
 	b, err := broker.Open(t.Context(), config(t.TempDir()), slog.New(slog.NewTextHandler(said, &slog.HandlerOptions{Level: slog.LevelDebug})))
 	if err != nil {

@@ -66,6 +66,7 @@ func serve(t *testing.T, cfg broker.Config) (c *client.Client, stop func()) {
 }
 
 func TestSegmentsRollOnSizeWithoutGaps(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-D4", "INV-D2")
 	cfg := config(t.TempDir())
 	cfg.SegmentMaxBytes = 1 << 20
@@ -142,6 +143,7 @@ func readAll(t *testing.T, c *client.Client, records, size int) {
 }
 
 func TestAllConfigErrorsAreReported(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-O5")
 	_, err := broker.Open(t.Context(), broker.Config{API: "nonsense", Ops: "0.0.0.0:4041", SegmentMaxBytes: 5, JournalFileBytes: 7}, slog.New(slog.DiscardHandler))
 	if !errors.Is(err, storage.ErrInvalid) {
@@ -155,6 +157,7 @@ func TestAllConfigErrorsAreReported(t *testing.T) {
 }
 
 func TestUnusableDataDirsAreRejected(t *testing.T) {
+	t.Parallel()
 	cfg := config(t.TempDir())
 	_, stop := serve(t, cfg)
 	if _, err := broker.Open(t.Context(), cfg, slog.New(slog.DiscardHandler)); !errors.Is(err, storage.ErrDataDirRefused) {

@@ -15,6 +15,7 @@ import (
 
 // Each start writes a checkpoint, which must not make the journal look current.
 func TestRolledBackDiskStaysRefused(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-D9")
 	cfg := config(t.TempDir())
 	cfg.RaftDir = t.TempDir() // a separate volume, which is not rolled back

@@ -14,6 +14,7 @@ import (
 )
 
 func TestClientsDiscoverBrokersAndPrimaries(t *testing.T) {
+	t.Parallel()
 	files, pool := certificates(t)
 	keys := keyFile(t, 7)
 	brokers, _ := startSecureCluster(t, files, []string{keys, keys, keys}, &logs{})

@@ -11,6 +11,7 @@ import (
 
 // This prevents DNS rebinding. With allowed_hosts, it applies to every listener.
 func TestUnknownHostHeaderIsRejectedOnLoopback(t *testing.T) {
+	t.Parallel()
 	for _, c := range []struct {
 		listen, host string
 		good         bool
@@ -56,6 +57,7 @@ func TestUnknownHostHeaderIsRejectedOnLoopback(t *testing.T) {
 }
 
 func TestOnlyAllowedOriginsPassCORS(t *testing.T) {
+	t.Parallel()
 	cfg := config(t.TempDir())
 	cfg.AllowedOrigins = []string{"https://App.example.net:443/"}
 	client, stop := serve(t, cfg)

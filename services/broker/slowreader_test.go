@@ -17,6 +17,7 @@ import (
 )
 
 func TestStalledSubscriberDoesNotBlockWrites(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-G6", "INV-G7")
 	s := clienttest.Start(t)
 	c := s.Client(t, "orders")

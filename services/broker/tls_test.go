@@ -28,6 +28,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/transport"
 )
@@ -77,20 +78,6 @@ func certificates(t *testing.T) (files transport.Files, pool *x509.CertPool) {
 	return transport.Files{Cert: file("leaf.pem", "CERTIFICATE", leafDER), Key: file("leaf.key", "PRIVATE KEY", keyDER), CA: file("ca.pem", "CERTIFICATE", caDER)}, pool
 }
 
-// free are addresses with ports that were free a moment ago.
-func free(t *testing.T, n int) (out []string) {
-	t.Helper()
-	for range n {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer func() { _ = l.Close() }()
-		out = append(out, l.Addr().String())
-	}
-	return out
-}
-
 // logs collects broker logs.
 type logs struct {
 	mu  sync.Mutex
@@ -122,7 +109,7 @@ func keyFile(t *testing.T, key byte) string {
 // startSecureCluster bootstraps three brokers with the given security settings and one key file each.
 func startSecureCluster(t *testing.T, files transport.Files, keys []string, said *logs) (brokers []*broker.Broker, rpc []string) {
 	t.Helper()
-	ports := free(t, 15)
+	ports := testport.Reserve(t, 15)
 	rpc = []string{ports[2], ports[7], ports[12]}
 	log := slog.New(slog.NewTextHandler(said, nil))
 	ctx, cancel := context.WithCancel(context.WithoutCancel(t.Context()))
@@ -167,6 +154,7 @@ func startSecureCluster(t *testing.T, files transport.Files, keys []string, said
 
 // Clients and peers without certificates are rejected.
 func TestClusterOverTLS(t *testing.T) {
+	t.Parallel()
 	files, pool := certificates(t)
 	keys := keyFile(t, 7)
 	said := &logs{}

@@ -26,6 +26,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/rafttransport"
@@ -143,23 +144,11 @@ func newCluster(t *testing.T) *cluster {
 		away: map[storage.BrokerID]time.Duration{}}
 }
 
-// freeAddress is one on loopback whose port was free a moment ago.
-func freeAddress() (string, error) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		return "", err
-	}
-	return l.Addr().String(), l.Close()
-}
-
 // add creates a broker with an empty disk. The first one bootstraps.
 func (cl *cluster) add() *peer {
 	cl.t.Helper()
 	n := len(cl.nodes) + cl.gone
-	address, err := freeAddress()
-	if err != nil {
-		cl.t.Fatal(err)
-	}
+	address := testport.Reserve(cl.t, 1)[0]
 	p := &peer{cl: cl, id: storage.BrokerID(0x1111_0000_0000_0000 * uint64(n+1)), zone: fmt.Sprintf("z%d", n%3), cfg: Config{
 		Dir: filepath.Join(cl.t.TempDir(), "raft"), RaftAddress: address, Vnodes: 4, ElectionTimeout: 300 * time.Millisecond,
 		CommandTimeout: 10 * time.Second, InitialBrokers: 3}}
@@ -335,6 +324,7 @@ func (cl *cluster) agree(topics map[string]storage.TopicUID) {
 }
 
 func TestClusterGrowsFromOneBroker(t *testing.T) {
+	t.Parallel()
 	cl := newCluster(t)
 	first := cl.add()
 	cl.start(first)
@@ -411,6 +401,7 @@ func three(t *testing.T) *cluster {
 }
 
 func TestRequestsSurviveLeaderCrash(t *testing.T) {
+	t.Parallel()
 	cl := three(t)
 	topics := map[string]storage.TopicUID{}
 	for round := range 3 {
@@ -451,6 +442,7 @@ func TestRequestsSurviveLeaderCrash(t *testing.T) {
 }
 
 func TestLeadershipIsSpread(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M8")
 	cl := newCluster(t)
 	for range 3 {
@@ -494,6 +486,7 @@ func (cl *cluster) remove(by, p *peer) {
 }
 
 func TestRemovedVoterIsReplaced(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M6")
 	cl := three(t)
 	topics := map[string]storage.TopicUID{"before": cl.nodes[1].create("before").UID}
@@ -532,6 +525,7 @@ func TestRemovedVoterIsReplaced(t *testing.T) {
 }
 
 func TestOfflineVoterIsReplacedAndRejoins(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M6", "INV-M8")
 	cl := newCluster(t).everywhere(func(c *Config) { c.ReplaceAfter = 3 * time.Second })
 	for range 3 {
@@ -566,6 +560,7 @@ func TestOfflineVoterIsReplacedAndRejoins(t *testing.T) {
 }
 
 func TestPartitionedVoterRejoinsWithoutRestart(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M15")
 	cl := newCluster(t).everywhere(func(c *Config) { c.ReplaceAfter = time.Second })
 	for range 4 {
@@ -599,6 +594,7 @@ func TestPartitionedVoterRejoinsWithoutRestart(t *testing.T) {
 }
 
 func TestWipedBrokerJoinsWithNewID(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-D9", "INV-M5")
 	cl := three(t)
 	topics := map[string]storage.TopicUID{"before": cl.nodes[1].create("before").UID}
@@ -616,6 +612,7 @@ func TestWipedBrokerJoinsWithNewID(t *testing.T) {
 
 // Recreating a replica whose Raft data was lost could make it vote twice.
 func TestLostReplicaIsRefused(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-D9", "INV-M5")
 	cl := three(t)
 	partly := cl.nodes[1]
@@ -638,6 +635,7 @@ func TestLostReplicaIsRefused(t *testing.T) {
 }
 
 func TestShardWithoutQuorumAffectsOnlyItsTopics(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M15")
 	cl := newCluster(t).everywhere(func(c *Config) { c.Vnodes, c.ReplaceAfter = 16, time.Second })
 	for range 5 {
@@ -712,6 +710,7 @@ func (cl *cluster) pair() (a, b *peer) {
 }
 
 func TestBrokersJoinFromSnapshotAfterCompaction(t *testing.T) {
+	t.Parallel()
 	cl := newCluster(t).everywhere(func(c *Config) { c.SnapshotEntries, c.Vnodes = 10, 1 })
 	cl.start(cl.add())
 	topics := map[string]storage.TopicUID{}
@@ -741,6 +740,7 @@ func TestBrokersJoinFromSnapshotAfterCompaction(t *testing.T) {
 }
 
 func TestRaftPortRequiresClientCertificate(t *testing.T) {
+	t.Parallel()
 	cl := newCluster(t)
 	cl.tls = certificates(t)
 	for range 3 {
@@ -795,6 +795,7 @@ func certificates(t *testing.T) rafttransport.Security {
 }
 
 func TestFollowerCanChangePolicyAndFeatureLevel(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M10", "INV-M12")
 	cl := three(t)
 	ctx, c := t.Context(), cl.nodes[2].cp
@@ -886,6 +887,7 @@ func namedPolicies(t *testing.T, cl *cluster) {
 }
 
 func TestRemovedBrokerStops(t *testing.T) {
+	t.Parallel()
 	cl := three(t)
 	cl.start(cl.add())
 	cl.settled(3, 1)
@@ -912,6 +914,7 @@ func TestRemovedBrokerStops(t *testing.T) {
 }
 
 func TestShrinkToOneVoterDuringReadKeepsReplicating(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M14")
 	cl := three(t)
 	topics := map[string]storage.TopicUID{"before": cl.nodes[0].create("before").UID}
@@ -956,6 +959,7 @@ func (p *peer) openAlone(t *testing.T) (*ControlPlane, error) {
 }
 
 func TestInterruptedJoinResumes(t *testing.T) {
+	t.Parallel()
 	cl := newCluster(t)
 	cl.start(cl.add())
 	topics := map[string]storage.TopicUID{"a": cl.nodes[0].create("a").UID}

@@ -117,6 +117,7 @@ func (n *node) create(c *ControlPlane, name string) *metadata.Topic {
 }
 
 func TestTopicsSurviveARestart(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	begin := time.Now()
 	c := n.start()
@@ -186,6 +187,7 @@ func TestTopicsSurviveARestart(t *testing.T) {
 }
 
 func TestStoredRingOverridesConfig(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M5")
 	n := newNode(t)
 	c := n.start()
@@ -224,6 +226,7 @@ func TestStoredRingOverridesConfig(t *testing.T) {
 }
 
 func TestConcurrentCreatesOfOneName(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	c := n.start()
 	var wins, exists atomic.Int32
@@ -271,6 +274,7 @@ func TestConcurrentCreatesOfOneName(t *testing.T) {
 }
 
 func TestRetryAfterLostResponseIsIdempotent(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M12")
 	n := newNode(t)
 	c := n.start()
@@ -318,6 +322,7 @@ func TestRetryAfterLostResponseIsIdempotent(t *testing.T) {
 }
 
 func TestListIsNeverPartial(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-C1", "INV-C2")
 	n := newNode(t)
 	n.cfg.CommandTimeout = 500 * time.Millisecond
@@ -370,6 +375,7 @@ func TestListIsNeverPartial(t *testing.T) {
 }
 
 func TestSegmentsThroughRaft(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	c := n.start()
 	ctx := t.Context()
@@ -425,6 +431,7 @@ func TestSegmentsThroughRaft(t *testing.T) {
 }
 
 func TestSnapshotAndRestart(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	n.cfg.Vnodes, n.cfg.SnapshotEntries = 1, 10
 	c := n.start()
@@ -466,6 +473,7 @@ func waitFor(t *testing.T, ok func() bool) {
 }
 
 func TestWatchAndAwait(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	c := n.start()
 	ctx := t.Context()
@@ -583,6 +591,7 @@ func TestThousandTopics(t *testing.T) {
 }
 
 func TestCloseUnderLoad(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	c := n.start()
 	var g errgroup.Group
@@ -621,6 +630,7 @@ func TestCloseUnderLoad(t *testing.T) {
 }
 
 func TestImportAcceptsMaximumRangeHistory(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	c := n.start()
 	uid := storage.TopicUID{7}

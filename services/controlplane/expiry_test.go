@@ -12,6 +12,7 @@ import (
 )
 
 func TestGroupsExpireOnlyByPolicy(t *testing.T) {
+	t.Parallel()
 	var hours atomic.Int64
 	n := newNode(t)
 	n.deps.Now = func() time.Time { return time.Now().Add(time.Duration(hours.Load()) * time.Hour) }

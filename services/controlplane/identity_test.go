@@ -89,6 +89,7 @@ func TestRestartWithNewAddressAndHostname(t *testing.T) {
 }
 
 func TestForeignDirectoriesAreRejected(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M11", "INV-R11")
 	n := newNode(t)
 	n.id.Bootstrapping = false
@@ -125,6 +126,7 @@ func TestForeignDirectoriesAreRejected(t *testing.T) {
 }
 
 func TestRolledBackOrClonedDiskIsRefused(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-D9")
 	n := newNode(t)
 	c := n.start()
@@ -164,6 +166,7 @@ func TestRolledBackOrClonedDiskIsRefused(t *testing.T) {
 }
 
 func TestOnlyOneOfTwoClonesRegisters(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-D9")
 	c := newNode(t).start()
 	ask := func(start byte, boot storage.Boot, level storage.Level) error {
@@ -193,6 +196,7 @@ func TestOnlyOneOfTwoClonesRegisters(t *testing.T) {
 }
 
 func TestLostReplicaIsNotRecreated(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	c := n.start()
 	n.create(c, "orders")
@@ -212,6 +216,7 @@ func TestLostReplicaIsNotRecreated(t *testing.T) {
 }
 
 func TestNewerLevelIsRefusedUnchanged(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M10", "INV-R11")
 	n := newNode(t)
 	n.deps.Level = storage.CurrentLevel + 1
@@ -243,6 +248,7 @@ func TestNewerLevelIsRefusedUnchanged(t *testing.T) {
 }
 
 func TestHigherLevelCommandStopsTheControlPlane(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M10")
 	n := newNode(t)
 	n.cfg.SnapshotEntries = 10
@@ -300,6 +306,7 @@ func TestHigherLevelCommandStopsTheControlPlane(t *testing.T) {
 }
 
 func TestPortInUse(t *testing.T) {
+	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -317,6 +324,7 @@ func TestPortInUse(t *testing.T) {
 
 // Dragonboat rejects timeouts that are shorter than its tick.
 func TestEveryElectionTimeoutStarts(t *testing.T) {
+	t.Parallel()
 	for d := 100 * time.Millisecond; d <= time.Minute; d += 50 * time.Millisecond {
 		tick, n := raft.Ticks(d)
 		if tick < 10*time.Millisecond || 2*tick > raft.ReadAttempt || n < 10 || time.Duration(n)*tick > d || time.Duration(n+1)*tick < d {
@@ -330,6 +338,7 @@ func TestEveryElectionTimeoutStarts(t *testing.T) {
 
 // Addresses that dragonboat's transport rejects must work, and listen errors must not blame the directory.
 func TestUnusualAddresses(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	n.cfg.RaftAddress, n.cfg.RaftAdvertise = "[::1]:0", "my_host.example:4043"
 	c, err := n.open()
@@ -350,6 +359,7 @@ func TestUnusualAddresses(t *testing.T) {
 }
 
 func TestConfigValidate(t *testing.T) {
+	t.Parallel()
 	if err := (Config{Dir: "x"}).Validate(); err != nil {
 		t.Fatal(err)
 	}
@@ -364,6 +374,7 @@ func TestConfigValidate(t *testing.T) {
 }
 
 func TestCorruptRaftDirIsRejectedWithoutPanic(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	c := n.start()
 	n.create(c, "orders")
@@ -394,6 +405,7 @@ func TestCorruptRaftDirIsRejectedWithoutPanic(t *testing.T) {
 }
 
 func TestTruncatedStatusFileIsRewritten(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	c := n.start()
 	n.create(c, "orders")
@@ -416,6 +428,7 @@ func TestTruncatedStatusFileIsRewritten(t *testing.T) {
 }
 
 func TestTruncatedHostIDIsRewritten(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	c := n.start()
 	n.create(c, "orders")

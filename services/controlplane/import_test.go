@@ -12,6 +12,7 @@ import (
 
 // Below the required feature level, the topic is imported without them and the caller is told.
 func TestImportIncludesConsumerGroups(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	n.deps.Level = storage.FirstLevel
 	_ = n.start().Close()

@@ -14,6 +14,7 @@ import (
 )
 
 func TestDowngradeWorksUntilFeatureLevelIsRaised(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M10", "INV-O8")
 	n := newNode(t)
 	n.cfg.SnapshotEntries = 10 // so that there are snapshots of each build
@@ -73,6 +74,7 @@ func TestDowngradeWorksUntilFeatureLevelIsRaised(t *testing.T) {
 }
 
 func TestPreviewRejectsSettingsAboveFeatureLevel(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	n.deps.Level = storage.FirstLevel
 	_ = n.start().Close()

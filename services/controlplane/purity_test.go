@@ -67,6 +67,7 @@ func impurities(f *ast.File) []string {
 }
 
 func TestStateMachinesArePure(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M2")
 	for _, dir := range []string{"metadata", "root", "../../storage/frontier", "../../storage/group"} {
 		names, err := filepath.Glob(filepath.Join(dir, "*.go"))
@@ -106,6 +107,7 @@ func f() { go f(); _ = time.Now(); _ = os.Getpid(); _ = rand.Int(); _ = make(cha
 
 // Also checks that Pebble is pinned to the version that dragonboat requires.
 func TestOnlyTheControlPlaneImportsTheRaftLibrary(t *testing.T) {
+	t.Parallel()
 	out, err := exec.CommandContext(t.Context(), "go", "list", "-m", "all").CombinedOutput()
 	if err != nil {
 		t.Fatalf("go list -m all: %v\n%s", err, out)

@@ -30,6 +30,7 @@ func markRebuilt(r recovery.Report) (recovery.Metadata, error) {
 }
 
 func TestRecoverFromOneSurvivingVoter(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M14")
 	cl := three(t)
 	topics := map[string]storage.TopicUID{}
@@ -92,6 +93,7 @@ func TestRecoverFromOneSurvivingVoter(t *testing.T) {
 }
 
 func TestRecoverFromNonVoter(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M14")
 	cl := newCluster(t)
 	for range 5 {
@@ -138,6 +140,7 @@ func TestRecoverFromNonVoter(t *testing.T) {
 
 // The lost brokers ran an older version, which held the feature level back.
 func TestRecoverAtLevelOne(t *testing.T) {
+	t.Parallel()
 	cl := newCluster(t)
 	cl.level = storage.FirstLevel
 	for range 3 {
@@ -162,6 +165,7 @@ func TestRecoverAtLevelOne(t *testing.T) {
 }
 
 func TestRecoverNothing(t *testing.T) {
+	t.Parallel()
 	cl := newCluster(t)
 	cl.start(cl.add())
 	only := cl.nodes[0]

@@ -49,6 +49,7 @@ func (m vnodeMachine) apply(entry []byte) ([]byte, bool, error) {
 func (m vnodeMachine) snapshot(w io.Writer) error { return m.View().WriteSnapshot(w) }
 
 func TestReleasedLogsReplayIdentically(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-O8", "INV-M1", "INV-M17")
 	for name, c := range map[string]struct {
 		fresh   func() machine

@@ -25,6 +25,7 @@ func (p *peer) moved() {
 }
 
 func TestMovedDirectorySendsSnapshots(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-M15")
 	cl := newCluster(t).everywhere(func(c *Config) { c.SnapshotEntries, c.Vnodes = 30, 1 })
 	first := cl.add()
@@ -43,6 +44,7 @@ func TestMovedDirectorySendsSnapshots(t *testing.T) {
 }
 
 func TestRecoverMovedDirectory(t *testing.T) {
+	t.Parallel()
 	cl := newCluster(t).everywhere(func(c *Config) { c.SnapshotEntries, c.Vnodes = 30, 1 })
 	for range 3 {
 		cl.start(cl.add())
@@ -69,6 +71,7 @@ func TestRecoverMovedDirectory(t *testing.T) {
 }
 
 func TestRecoverWithNoEntriesSinceSnapshot(t *testing.T) {
+	t.Parallel()
 	cl := newCluster(t).everywhere(func(c *Config) { c.SnapshotEntries, c.Vnodes = 30, 1 })
 	for range 3 {
 		cl.start(cl.add())
@@ -97,6 +100,7 @@ func TestRecoverWithNoEntriesSinceSnapshot(t *testing.T) {
 }
 
 func TestUnrelatedSubdirectoriesAreLeftAlone(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-R16")
 	n := newNode(t)
 	foreign := filepath.Join(n.cfg.Dir, "photos")

@@ -17,6 +17,7 @@ import (
 )
 
 func TestNameIsReusedOnlyAfterFencing(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-P11")
 	n := newNode(t)
 	var fenced []storage.TopicUID
@@ -45,6 +46,7 @@ func TestNameIsReusedOnlyAfterFencing(t *testing.T) {
 }
 
 func TestCacheMissIsNotADeletion(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-C15")
 	n := newNode(t)
 	c := n.start()
@@ -66,6 +68,7 @@ func TestCacheMissIsNotADeletion(t *testing.T) {
 }
 
 func TestLostContactIsReported(t *testing.T) {
+	t.Parallel()
 	inv.Covers(t, "INV-C15")
 	cl := three(t)
 	c := cl.nodes[0].cp
@@ -79,6 +82,7 @@ func TestLostContactIsReported(t *testing.T) {
 
 // A call site must show whether it can get stale metadata.
 func TestLookupsAreNamedByFreshness(t *testing.T) {
+	t.Parallel()
 	metadataType := regexp.MustCompile(`metadata\.(Topic|View|Catalog)\b|root\.(State|Policy)\b|group\.Group\b|NamedGroup`)
 	for method := range reflect.TypeFor[*ControlPlane]().Methods() {
 		signature := method.Type.String()

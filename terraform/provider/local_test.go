@@ -4,28 +4,14 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"testing"
-)
 
-// freePorts returns the first of n consecutive unused ports. They are below the ephemeral range,
-// where outgoing connections could take one before the broker binds it.
-func freePorts(t *testing.T, n int) int {
-	t.Helper()
-	run := 0
-	for port := 20000 + os.Getpid()%1000*10; port < 32768; port++ {
-		l, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
-		if err != nil || l.Close() != nil {
-			run = 0
-		} else if run++; run == n {
-			return port - n + 1
-		}
-	}
-	t.Fatalf("found no %d consecutive unused ports", n)
-	return 0
-}
+	"github.com/malachilog/malachi/internal/testport"
+)
 
 // TestLocalModule: one apply starts a broker and an S3 server, and creates a topic there; one destroy ends all that.
 func TestLocalModule(t *testing.T) {
@@ -36,7 +22,7 @@ func TestLocalModule(t *testing.T) {
 	if err := os.CopyFS(module, os.DirFS("../modules/local")); err != nil { // read by the test itself, so a change runs it again
 		t.Fatal(err)
 	}
-	port := freePorts(t, 6)
+	port := netip.MustParseAddrPort(testport.Reserve(t, 6)[0]).Port()
 	w := newWorkspace(t, fmt.Sprintf("http://127.0.0.1:%d", port))
 	malachi, folder := filepath.Join(w.folder, "malachi"), filepath.Join(w.folder, "run")
 	if out, err := exec.CommandContext(t.Context(), "go", "build", "-o", malachi, "github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {

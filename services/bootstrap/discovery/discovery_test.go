@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
@@ -87,21 +88,6 @@ func (p *peer) stop() {
 	}
 }
 
-// addresses returns free addresses in ascending order.
-func addresses(t *testing.T, n int) (out []string) {
-	t.Helper()
-	for range n {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		out = append(out, l.Addr().String())
-		defer l.Close()
-	}
-	slices.Sort(out)
-	return out
-}
-
 func newPeer(t *testing.T, id storage.BrokerID, cfg Config, marker *memMarker) *peer {
 	t.Helper()
 	cfg.Self, cfg.Level, cfg.Every = id, storage.CurrentLevel, 10*time.Millisecond
@@ -160,7 +146,7 @@ func within(t *testing.T, d time.Duration) context.Context {
 func TestThreeBrokersBootstrapOneCluster(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	noLeaks(t)
-	list := addresses(t, 3)
+	list := testport.Reserve(t, 3)
 	ctx := within(t, 20*time.Second)
 	admitted := &members{known: []Known{{Broker: 1, RPC: list[0], Raft: "r", Gossip: "g"}}}
 	var peers []*peer
@@ -202,7 +188,7 @@ func TestThreeBrokersBootstrapOneCluster(t *testing.T) {
 
 func TestBootstrapWaitsForEveryListedBroker(t *testing.T) {
 	inv.Covers(t, "INV-M11")
-	list := addresses(t, 3)
+	list := testport.Reserve(t, 3)
 	ctx := within(t, 500*time.Millisecond)
 	a := newPeer(t, 1, Config{RPC: list[0], List: list}, &memMarker{next: 1})
 	b := newPeer(t, 2, Config{RPC: list[1], List: list}, &memMarker{next: 2})
@@ -217,7 +203,7 @@ func TestBootstrapWaitsForEveryListedBroker(t *testing.T) {
 }
 
 func TestBrokerWithoutBootstrapSettingJoins(t *testing.T) {
-	at := addresses(t, 2)
+	at := testport.Reserve(t, 2)
 	ctx := within(t, 20*time.Second)
 	seed := newPeer(t, 1, Config{RPC: at[0]}, &memMarker{})
 	p := newPeer(t, 2, Config{RPC: at[1], Seeds: at[:1]}, &memMarker{next: 2})
@@ -262,7 +248,7 @@ func (d *deniesOnce) Admit(context.Context, Applicant) (Admission, error) {
 }
 
 func TestPermanentRejectionEndsDiscovery(t *testing.T) {
-	at := addresses(t, 2)
+	at := testport.Reserve(t, 2)
 	seed := newPeer(t, 1, Config{RPC: at[0]}, &memMarker{cluster: storage.ClusterID{7}})
 	for _, cause := range []error{storage.ErrDataDirRefused, storage.ErrNewerFormat, storage.ErrInvalid} {
 		seed.SetAdmitter(&members{fail: fmt.Errorf("broker 2 was removed: %w", cause)})
@@ -282,7 +268,7 @@ func TestPermanentRejectionEndsDiscovery(t *testing.T) {
 
 func TestInitBootstrapsCluster(t *testing.T) {
 	inv.Covers(t, "INV-M11")
-	at := addresses(t, 4)
+	at := testport.Reserve(t, 4)
 	ctx := within(t, 20*time.Second)
 	order := func(p *peer, ignore bool) (*intrav1.InitResponse, error) {
 		return intrav1connect.NewClusterServiceClient(p.deps.Dial(p.cfg.RPC)).Init(ctx, &intrav1.InitRequest{IgnoreUnreachable: ignore})
@@ -345,7 +331,7 @@ func (p *peer) until(ctx context.Context, t *testing.T, parts ...string) {
 
 func TestOperatorCanBootstrapWithoutDeadBroker(t *testing.T) {
 	inv.Covers(t, "INV-M11")
-	list := addresses(t, 3)
+	list := testport.Reserve(t, 3)
 	ctx := within(t, 20*time.Second)
 	var peers []*peer
 	var ends []<-chan settled
@@ -379,7 +365,7 @@ func TestOperatorCanBootstrapWithoutDeadBroker(t *testing.T) {
 
 func TestWipedBootstrapBrokerWaitsAndRejoins(t *testing.T) {
 	inv.Covers(t, "INV-M11", "INV-M15")
-	at := addresses(t, 3)
+	at := testport.Reserve(t, 3)
 	ctx := within(t, 20*time.Second)
 	p := newPeer(t, 9, Config{RPC: at[0], Alone: true, Seeds: at}, &memMarker{next: 9})
 	end := p.settle(ctx)
@@ -397,7 +383,7 @@ func TestWipedBootstrapBrokerWaitsAndRejoins(t *testing.T) {
 // A response from one of several hosts cannot prove that no cluster exists.
 func TestSharedDNSNameAllowsJoinButNotBootstrap(t *testing.T) {
 	inv.Covers(t, "INV-M11")
-	at := addresses(t, 2)
+	at := testport.Reserve(t, 2)
 	ctx := within(t, 20*time.Second)
 	_, port, err := net.SplitHostPort(at[1])
 	if err != nil {
@@ -422,7 +408,7 @@ func TestSharedDNSNameAllowsJoinButNotBootstrap(t *testing.T) {
 
 func TestClusterIsDiscoveredFromBucket(t *testing.T) {
 	inv.Covers(t, "INV-M11", "INV-M15")
-	at := addresses(t, 2)
+	at := testport.Reserve(t, 2)
 	ctx := within(t, 20*time.Second)
 	other := storage.ClusterID{7}
 	founder := func(found []BucketCluster) *peer {
@@ -450,7 +436,7 @@ func TestClusterIsDiscoveredFromBucket(t *testing.T) {
 
 	// The awaited broker has since registered another address.
 	p = founder([]BucketCluster{{other, at[1:]}})
-	p.bucketClusters = []BucketCluster{{other, addresses(t, 1)}}
+	p.bucketClusters = []BucketCluster{{other, testport.Reserve(t, 1)}}
 	if out, v, err := p.runRound(ctx, nil); err != nil || out.Cluster != other {
 		t.Errorf("%+v, %+v, %v", out, v, err)
 	}
@@ -460,7 +446,7 @@ func TestClusterIsDiscoveredFromBucket(t *testing.T) {
 func TestBootstrapWaitsForBucket(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	for _, order := range []*initRequest{nil, {done: make(chan initResponse, 1)}} {
-		at := addresses(t, 1)[0]
+		at := testport.Reserve(t, 1)[0]
 		p := newPeer(t, 9, Config{RPC: at, Alone: true}, &memMarker{next: 9})
 		fault := storage.ErrUnavailable
 		p.deps.ListBucketClusters = func(context.Context) ([]BucketCluster, error) { return nil, fault }
@@ -481,7 +467,7 @@ func TestBootstrapWaitsForBucket(t *testing.T) {
 
 func TestInitDetectsExistingCluster(t *testing.T) {
 	inv.Covers(t, "INV-M11")
-	at := addresses(t, 2)
+	at := testport.Reserve(t, 2)
 	newPeer(t, 1, Config{RPC: at[0]}, &memMarker{cluster: storage.ClusterID{7}})
 	p := newPeer(t, 2, Config{RPC: at[1], Seeds: at[:1]}, &memMarker{next: 2})
 	o := &initRequest{done: make(chan initResponse, 1)}
@@ -552,7 +538,7 @@ func TestAllConfigErrorsAreReported(t *testing.T) {
 }
 
 func TestNewcomersAreBounded(t *testing.T) {
-	at := addresses(t, 1)
+	at := testport.Reserve(t, 1)
 	p := newPeer(t, 1, Config{RPC: at[0]}, &memMarker{cluster: storage.ClusterID{1}})
 	came := &members{}
 	p.SetAdmitter(came)

@@ -28,6 +28,7 @@ import (
 	sm "github.com/lni/dragonboat/v4/statemachine"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
 )
@@ -133,14 +134,7 @@ func TestInteroperatesWithDragonboatTransport(t *testing.T) {
 	inv.Covers(t, "INV-O8")
 	p := listen(t, nil)
 	tr, messages, _ := serve(t, p)
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	there := l.Addr().String()
-	if err := l.Close(); err != nil {
-		t.Fatal(err)
-	}
+	there := testport.Reserve(t, 1)[0]
 	book := &peers{address: p.address(), heard: make(chan string, 1000)}
 	nh, err := dragonboat.NewNodeHost(config.NodeHostConfig{NodeHostDir: t.TempDir(), RTTMillisecond: 10, RaftAddress: there, DeploymentID: 4,
 		Expert: config.ExpertConfig{NodeRegistryFactory: book, LogDB: config.GetTinyMemLogDBConfig()}})
